@@ -24,19 +24,21 @@ add_library(mpqcore STATIC
   base/names.c
   shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
   shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
-  log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/quarantine.c log/segment.c
-  log/sigterm.c
-  log/segment_check.c log/watermark.c
+  log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
+  log/quarantine.c log/segment.c log/segment_check.c log/sigterm.c log/watermark.c
   producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
-  ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure.c ack/inflight.c
-  ack/reclaim.c ack/recount.c ack/reread.c ack/timer.c ack/view.c
-  retry/dead_letter.c retry/delay.c retry/item_copy.c retry/lease.c retry/redrive.c
-  retry/relocate.c retry/requeue.c
+  ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure.c ack/heap.c ack/held.c
+  ack/held_load.c ack/inflight.c ack/reclaim.c ack/recount.c ack/reread.c ack/timer.c ack/view.c
+  ack/window.c
+  retry/compaction.c retry/dead_letter.c retry/isolation.c retry/item_copy.c retry/lease.c
+  retry/nack.c retry/redrive.c retry/requeue.c
   consumer/consumer.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c
   consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
-  recovery/generations.c recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c
-  recovery/rebuild_dedup.c recovery/rebuild_scan.c recovery/recover.c recovery/version.c
-  queue/admin.c queue/encryption_keys.c queue/open.c queue/set_options.c queue/stats.c)
+  recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
+  recovery/rebuild_held.c recovery/rebuild_scan.c recovery/recover.c recovery/sweep.c
+  recovery/version.c
+  queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/set_options.c
+  queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
 target_compile_definitions(mpqcore PUBLIC _GNU_SOURCE)

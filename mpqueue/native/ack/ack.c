@@ -1,10 +1,10 @@
-/* ack.c - Settle items in any order, advance the ack floor, and nack items.
+/* ack.c - Settle items in any order.
  *
  * An item is settled when it is acked, skipped, lost, or found to be a gap. Settlements accumulate
  * in consumer->record. The control file has two copies of that record, of which one is active. A
  * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.
  *
- * I1. Switching the active copy is the only commit point. The record contains the ack floor, the
+ * I1. Switching the active copy is the only commit point. The record contains the window start, the
  *     totals and the most recently modified word of the ack window. That word is copied to the
  *     window after the commit. A new consumer repeats the copy, in case the previous consumer died
  *     between the two steps.
@@ -20,63 +20,23 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/wait.h"
-#include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
+#include "ack/window.h"
 
-void mpq_entry_link(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
+static MPQ_INLINE void write_record(struct mpq_consumer *consumer)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->record.floor == consumer->read_seq) {
-        /* All previously scanned items are settled, so the ack floor moves to this frame, even if
-         * that skips some sequence numbers. */
-        consumer->record.floor = seq;
-        consumer->record.floor_position = position;
-        consumer->record_changed = true;
-    } else {
-        mpq_entry_of(consumer, consumer->last_scanned)->next = seq;
+    struct mpq_queue *queue = consumer->queue;
+    mpq_consumer_record_write(queue->control, &consumer->record);
+    if (consumer->record_open) {
+        struct mpq_window_word *word = &queue->window[consumer->record.word_index];
+        mpq_store(word->value, consumer->record.word_value);
+        mpq_store(word->complement, ~consumer->record.word_value);
+        consumer->cursor_dirty = true;
     }
-}
-
-void mpq_entry_append(struct mpq_consumer *consumer, uint64_t seq, uint64_t position,
-                      uint64_t extent, uint16_t flags, enum mpq_entry_state state)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    mpq_entry_link(consumer, seq, position);
-    entry->seq = seq;
-    entry->position = position;
-    entry->next = 0;
-    entry->extent = (uint32_t)mpq_min64(extent, UINT32_MAX);
-    entry->state = (uint8_t)state;
-    entry->uncounted = false;
-    entry->due = (flags & MPQ_FLAG_DELAYED) != 0 ? MPQ_DUE_PENDING : MPQ_DUE_NONE;
-    entry->token = 0;
-    consumer->last_scanned = seq;
-    consumer->read_seq = seq + 1;
-    consumer->read_position = position + (extent >> 5);
-}
-
-/* Moves the ack floor to the first unsettled entry, or to the read position if every entry is
- * settled. */
-static void advance_floor(struct mpq_consumer *consumer)
-{
-    struct mpq_consumer_snapshot *record = &consumer->record;
-    while (record->floor < consumer->read_seq) {
-        const struct mpq_entry *entry = mpq_entry_of(consumer, record->floor);
-        if (entry->state != MPQ_ENTRY_SETTLED)
-            return;
-        if (entry->next == 0) {
-            record->floor = consumer->read_seq;
-            record->floor_position = consumer->read_position;
-        } else {
-            record->floor = entry->next;
-            record->floor_position = mpq_entry_of(consumer, entry->next)->position;
-        }
-        consumer->record_changed = true;
-    }
+    consumer->record_open = false;
 }
 
 void mpq_settle_commit(struct mpq_consumer *consumer)
@@ -84,56 +44,38 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    advance_floor(consumer);
+    /* If an item cannot be held now, the window waits, and a later commit tries again. */
+    (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
-    mpq_consumer_record_write(control, &consumer->record);
-    if (consumer->record_open) {
-        struct mpq_window_word *word = &queue->window[consumer->record.word_index];
-        mpq_store(word->value, consumer->record.word_value);
-        mpq_store(word->complement, ~consumer->record.word_value);
-        consumer->cursor_dirty = true;
-    }
-    const bool delayed_changed = consumer->record_delayed_changed;
-    consumer->record_open = false;
-    consumer->record_changed = consumer->record_delayed_changed = false;
-    if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0 || delayed_changed) {
+    write_record(consumer);
+    consumer->record_changed = false;
+    if (mpq_load(control->capacity) != 0 || mpq_load(control->max_bytes) != 0) {
         /* Make the commit visible before mpq_wake() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
         mpq_wake(queue, &control->space_event, &control->space_waiting);
     }
-    if (consumer->blocked_on_window || mpq_drained(consumer))
+    if (consumer->isolation.held_back || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_cursor_writer_notify(consumer);
 }
 
-/* Cancels the lease or delay of an entry that is being settled, and updates the totals of delayed
- * items. This is a separate function so that settling an item without a deadline costs only one
- * branch. */
-static void clear_deadline(struct mpq_consumer *consumer, struct mpq_entry *entry)
+mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
+                                struct mpq_error *error)
 {
-    if (entry->state == MPQ_ENTRY_DELAYED)
-        mpq_delay_end(consumer, entry);
-    else if (entry->timer != 0)
-        mpq_timer_stop(consumer, entry);
-    if (entry->due != MPQ_DUE_NONE) {
-        consumer->record.scheduled++;
-        consumer->record.due -= entry->due == MPQ_DUE_NOW;
-        consumer->record_delayed_changed = true;
-        entry->due = MPQ_DUE_NONE;
-    }
+    if (MPQ_LIKELY(mpq_in_window(consumer, seq)))
+        return MPQ_OK;
+    const mpq_status status = mpq_window_advance(consumer, seq, error);
+    mpq_settle_commit(consumer);
+    return status;
 }
 
-void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
-                enum mpq_settle_kind kind)
+static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_consumer_snapshot *record = &consumer->record;
     const uint64_t tag = (seq >> 5) << 32;
-    if (consumer->record_open && (record->word_value & ~0xFFFFFFFFULL) != tag)
-        mpq_settle_commit(consumer);
     if (!consumer->record_open) {
         const struct mpq_window_word *word = mpq_window_word_at(queue, seq);
         uint64_t value = mpq_load(word->value);
@@ -144,6 +86,41 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
         consumer->record_open = true;
     }
     record->word_value |= 1ULL << (seq & 31);
+}
+
+/* Settles an entry that has a mark, is in a heap or is being moved. */
+static MPQ_NOINLINE void settle_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    const enum mpq_entry_state before = entry->state;
+    if (before == MPQ_ENTRY_DELAYED) {
+        mpq_delay_end(consumer, entry, MPQ_ENTRY_SETTLED);
+        return;
+    }
+    if (before == MPQ_ENTRY_MOVING)
+        consumer->moving--;
+    if (entry->heap_index != 0)
+        mpq_heap_remove(mpq_heap_of(consumer, entry), entry);
+    entry->state = MPQ_ENTRY_SETTLED;
+    if (entry->held)
+        mpq_held_update(consumer, entry, before);
+}
+
+void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
+                enum mpq_settle_kind kind)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_consumer_snapshot *record = &consumer->record;
+    /* The record has room for one word of the ack window, so commit any other word first. */
+    if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
+        write_record(consumer);
+        consumer->record_changed = true; /* The next commit must still wake waiters. */
+    }
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const bool found = entry->seq == seq;
+    if (found && MPQ_UNLIKELY(entry->marked)) /* This can raise SIGBUS, so it comes first. */
+        mpq_held_write_settled(consumer, entry->position);
+    if (MPQ_LIKELY(seq >= record->window_start))
+        set_window_bit(consumer, seq);
     struct mpq_totals *totals = &record->totals;
     totals->settled_items++;
     totals->settled_bytes += bytes;
@@ -156,14 +133,12 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
         totals->lost_bytes += bytes;
         break;
     }
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (entry->seq == seq) {
+    if (found) {
         if (MPQ_LIKELY(entry->state == MPQ_ENTRY_IN_FLIGHT))
             mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
-        else if (entry->state == MPQ_ENTRY_MOVING)
-            consumer->moving--;
-        if (MPQ_UNLIKELY((entry->timer | entry->due) != 0))
-            clear_deadline(consumer, entry);
+        if (MPQ_UNLIKELY(entry->marked || entry->heap_index != 0 ||
+                         entry->state == MPQ_ENTRY_MOVING))
+            settle_entry_slow(consumer, entry);
         entry->state = MPQ_ENTRY_SETTLED;
     }
     if (MPQ_UNLIKELY(consumer->failures != NULL))
@@ -207,7 +182,7 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
 }
 
 /* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they have no
- * lease or delay and belong to the ack window word that is already being modified. Returns the
+ * lease or mark and belong to the ack window word that is already being modified. Returns the
  * number of items acked. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
@@ -218,9 +193,9 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
     uint64_t word = record->word_value, bytes = 0;
     uint32_t done = 0;
     for (; done < count && (uint32_t)(seqs[done] >> 5) == word >> 32; done++) {
-        struct mpq_entry *entry = mpq_entry_of(consumer, seqs[done]);
+        struct mpq_entry *entry = mpq_window_entry(consumer, seqs[done]);
         if (entry->seq != seqs[done] || entry->token != (uint32_t)tokens[done] ||
-            entry->state != MPQ_ENTRY_IN_FLIGHT || (entry->timer | entry->due) != 0)
+            entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index != 0 || entry->marked)
             break;
         entry->state = MPQ_ENTRY_SETTLED;
         word |= 1ULL << (seqs[done] & 31);
@@ -282,19 +257,13 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
-    uint64_t at = consumer->record.floor;
-    while (at < seq && at < consumer->read_seq) {
-        struct mpq_entry *entry = mpq_entry_of(consumer, at);
-        uint64_t next = entry->next;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
+         entry != NULL && entry->seq < seq; entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched &&
             !mpq_lease_is_expired(consumer, entry)) {
-            mpq_settle(consumer, at, entry->extent, MPQ_SETTLE_ACK);
+            mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_ACK);
             ++*acked;
         }
-        if (next == 0)
-            break;
-        at = next;
-    }
     mpq_settle_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return MPQ_OK;
@@ -320,67 +289,6 @@ bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
     return mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_SYNC;
 }
 
-mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                             struct mpq_error *error)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!mpq_ready_push(consumer, entry->seq))
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    entry->state = MPQ_ENTRY_READY;
-    /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
-     * skipped by then. */
-    entry->token = 0;
-    mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
-    if (MPQ_UNLIKELY(entry->timer != 0))
-        mpq_timer_stop(consumer, entry);
-    return MPQ_OK;
-}
-
-static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                             struct mpq_error *error)
-{
-    mpq_status status = mpq_entry_release(consumer, entry, error);
-    if (status == MPQ_OK && !entry->uncounted)
-        mpq_counter_add(consumer->queue->control->nacked_items, 1);
-    return status;
-}
-
-/* Wakes the notification thread and any threads that are blocked in a reserve. */
-static void wake_reserves(struct mpq_consumer *consumer)
-{
-    struct mpq_control *control = consumer->queue->control;
-    mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
-}
-
-static mpq_status nack_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                           bool undo_attempt, struct mpq_error *error)
-{
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        status = nack_entry(consumer, entry, error);
-        if (status == MPQ_OK && undo_attempt)
-            mpq_attempts_decrement(consumer, seq);
-        wake_reserves(consumer);
-    } else {
-        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
-    }
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status;
-}
-
-mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                    struct mpq_error *error)
-{
-    return nack_one(consumer, seq, token, false, error);
-}
-
-mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                         struct mpq_error *error)
-{
-    return nack_one(consumer, seq, token, true, error);
-}
-
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
@@ -398,40 +306,4 @@ void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
     if (mpq_entry_is_in_flight(consumer, entry, seq, token))
         entry->prefetched = prefetched;
     mpq_consumer_unlock_if_local(consumer, locked);
-}
-
-mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
-                      struct mpq_error *error)
-{
-    *items = *bytes = 0;
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    uint64_t at = consumer->record.floor;
-    while (status == MPQ_OK && at < consumer->read_seq) {
-        struct mpq_entry *entry = mpq_entry_of(consumer, at);
-        if (entry->state == MPQ_ENTRY_IN_FLIGHT) {
-            status = nack_entry(consumer, entry, error);
-            if (status == MPQ_OK) {
-                ++*items;
-                *bytes += entry->extent;
-            }
-        }
-        if (entry->next == 0)
-            break;
-        at = entry->next;
-    }
-    if (*items != 0)
-        wake_reserves(consumer);
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status;
-}
-
-bool mpq_window_blocks(struct mpq_consumer *consumer, uint64_t seq)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (MPQ_LIKELY(consumer->record.floor == consumer->read_seq || mpq_in_window(consumer, seq)))
-        return false;
-    mpq_settle_commit(consumer); /* Pending settlements may advance the floor. */
-    consumer->blocked_on_window =
-        consumer->record.floor < consumer->read_seq && !mpq_in_window(consumer, seq);
-    return consumer->blocked_on_window;
 }

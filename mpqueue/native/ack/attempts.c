@@ -1,88 +1,135 @@
 /* attempts.c - Count delivery attempts.
  *
- * I1. An attempt is counted in the control file before the application receives the item, so it is
- *     counted even if the item crashes the consumer. After mpq_supervise(), a delivery is counted
- *     only when the caller calls mpq_count_attempt().
- * I2. consumer->retried lists the items with more than one attempt. Up to MPQ_CURSOR_ATTEMPTS of
- *     their counts are saved in the cursor file, where they survive a reboot. */
+ * The first attempt of an ordinary item is stored in the attempts table of the control file, which
+ * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
+ *
+ * An attempt is confirmed if the item itself is responsible for the outcome: the item was nacked,
+ * its lease expired, the consumer was closed, or nothing else was in flight. If the consumer dies
+ * with several items in flight, their attempts remain unconfirmed (see retry/isolation.c).
+ *
+ * I1. An attempt is stored before the application receives the item, so it is counted even if the
+ *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
+ *     calls mpq_count_attempt(). */
 #include "ack/attempts.h"
 
 #include <string.h>
 
-#include "base/array.h"
-#include "shm/control.h"
-#include "shm/handle.h"
-#include "ack/inflight.h"
+#include "log/mark.h"
 #include "ack/timer.h"
 
-bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq)
+/* Returns the attempts that an item had before it was moved or imported. */
+static uint16_t inherited_attempts(const struct mpq_scan_result *out)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    mpq_io *io = consumer->queue->io;
-    if (consumer->retried_count == consumer->retried_capacity) {
-        uint32_t kept = 0; /* Drop settled items before growing the list. */
-        for (uint32_t i = 0; i < consumer->retried_count; i++) {
-            uint64_t old = consumer->retried[i];
-            if (old >= consumer->record.floor && !mpq_is_acked(consumer->queue, old))
-                consumer->retried[kept++] = old;
-        }
-        consumer->retried_count = kept;
-        if ((kept * 2 > consumer->retried_capacity || consumer->retried_capacity == 0) &&
-            !mpq_array_grow(io, &consumer->retried, kept, &consumer->retried_capacity))
-            return false;
+    const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
+    const size_t ext_length = out->frame.header.ext_length;
+    size_t length;
+    uint32_t attempts;
+    const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length);
+    /* A dead letter records the original's attempts but does not inherit them. */
+    if (value == NULL || length != sizeof attempts ||
+        mpq_extension_find(ext, ext_length, MPQ_EXT_REASON, &length) != NULL)
+        return 0;
+    memcpy(&attempts, value, sizeof attempts);
+    return (uint16_t)mpq_min64(attempts, UINT16_MAX);
+}
+
+void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out)
+{
+    if (out->marked) {
+        const struct mpq_mark mark = mpq_mark_decode(out->frame.header.state);
+        out->attempts = mark.attempts;
+        out->confirmed = mark.confirmed;
+    } else {
+        const uint64_t word = mpq_attempts_word(queue, out->frame.header.seq);
+        out->attempts = (uint16_t)word;
+        out->confirmed = (word & MPQ_ATTEMPTS_CONFIRMED) != 0;
     }
-    consumer->retried[consumer->retried_count++] = seq;
-    return true;
-}
-
-uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq)
-{
-    const uint64_t word = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
-    return (word & ~(MPQ_ATTEMPTS_DELAYED | 0xFFFF)) == MPQ_ATTEMPTS_TAG(seq)
-               ? (uint32_t)(word & 0xFFFF)
-               : 0;
-}
-
-bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq)
-{
-    const uint64_t word = mpq_load(queue->attempts[mpq_window_index(queue, seq)]);
-    return (word & ~0xFFFFULL) == (MPQ_ATTEMPTS_DELAYED | MPQ_ATTEMPTS_TAG(seq));
-}
-
-void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delayed)
-{
-    mpq_store(queue->attempts[mpq_window_index(queue, seq)],
-              MPQ_ATTEMPTS_TAG(seq) | mpq_attempts_of(queue, seq) |
-                  (delayed ? MPQ_ATTEMPTS_DELAYED : 0));
-}
-
-bool mpq_retried_load(struct mpq_consumer *consumer)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t floor = consumer->record.floor;
-    for (uint64_t seq = floor; seq - floor < (uint64_t)consumer->queue->window_words * 32; seq++) {
-        /* Clear the "delayed in place" flag. The delay existed only in the previous consumer's
-         * memory, so it ended with that consumer. */
-        if (mpq_is_delayed_in_place(consumer->queue, seq))
-            mpq_set_delayed_in_place(consumer->queue, seq, false);
-        if (mpq_attempts_of(consumer->queue, seq) > 1 && !mpq_is_acked(consumer->queue, seq) &&
-            !mpq_retried_add(consumer, seq))
-            return false;
+    if (out->attempts == 0 && out->frame.header.ext_length != 0) {
+        out->attempts = inherited_attempts(out);
+        out->confirmed |= out->attempts != 0;
     }
-    return true;
 }
 
-void mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq)
+mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                          struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (!entry->marked && mpq_held_segment_add(consumer, MPQ_POSITION_GEN(entry->position),
+                                               entry->seq, error) == NULL)
+        return error->status;
+    uint64_t due = 0;
+    if (entry->state == MPQ_ENTRY_DELAYED) {
+        due = mpq_delay_due(consumer, entry);
+        mpq_atomic_max(&consumer->queue->control->delayed_end, entry->position + 1);
+        consumer->cursor_dirty = true;
+    }
+    mpq_held_write(consumer, entry->position,
+                   mpq_mark_held(entry->attempts, entry->confirmed, due));
+    entry->marked = true;
+    return MPQ_OK;
+}
+
+void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
     struct mpq_queue *queue = consumer->queue;
-    _Atomic uint64_t *slot = &queue->attempts[mpq_window_index(queue, seq)];
-    uint32_t attempts = mpq_attempts_of(queue, seq);
-    if (attempts < 0xFFFF)
-        attempts++;
-    mpq_store(*slot, MPQ_ATTEMPTS_TAG(seq) | attempts);
-    if (attempts == 2) /* Add the item to the list only once. */
-        (void)mpq_retried_add(consumer, seq);
+    struct mpq_error error;
+    if ((entry->marked || entry->attempts > 1 || entry->state == MPQ_ENTRY_DELAYED) &&
+        mpq_entry_mark(consumer, entry, &error) == MPQ_OK)
+        return;
+    mpq_store(queue->attempts[mpq_window_index(queue, entry->seq)],
+              MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
+                  (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
+}
+
+/* Withdraws the confirmation of the item that was alone in flight, because another item has joined
+ * it. An isolated item stays confirmed, so that it cannot crash the consumer forever. */
+static void end_alone(struct mpq_consumer *consumer)
+{
+    struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
+    const bool in_flight = entry->seq == consumer->alone && entry->state == MPQ_ENTRY_IN_FLIGHT;
+    if (in_flight && entry->seq == consumer->isolation.seq)
+        return;
+    consumer->alone = 0;
+    if (in_flight) {
+        entry->confirmed = false;
+        mpq_entry_store(consumer, entry);
+    }
+}
+
+void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (MPQ_UNLIKELY(consumer->alone != 0))
+        end_alone(consumer);
+    if (entry->attempts < UINT16_MAX)
+        entry->attempts++;
+    entry->uncounted = false;
+    entry->confirmed = mpq_attempts_exhausted(consumer->queue, entry->attempts) &&
+                       (consumer->in_flight == 1 || entry->seq == consumer->isolation.seq);
+    if (entry->confirmed)
+        consumer->alone = entry->seq;
+    mpq_entry_store(consumer, entry);
+}
+
+void mpq_attempts_refund(struct mpq_entry *entry)
+{
+    /* A counter that has reached its maximum is no longer exact, so it is not decremented. */
+    if (!entry->uncounted && entry->attempts != 0 && entry->attempts != UINT16_MAX)
+        entry->attempts--;
+    entry->uncounted = true;
+}
+
+void mpq_attempts_confirm_all(struct mpq_consumer *consumer)
+{
+    if (consumer->in_flight == 0)
+        return;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->uncounted &&
+            mpq_attempts_exhausted(consumer->queue, entry->attempts)) {
+            entry->confirmed = true;
+            mpq_entry_store(consumer, entry);
+        }
 }
 
 void mpq_supervise(struct mpq_consumer *consumer)
@@ -97,46 +144,8 @@ mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq, uint64
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token) && entry->uncounted) {
-        entry->uncounted = false;
-        mpq_attempts_increment(consumer, seq);
-    }
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token) && entry->uncounted)
+        mpq_attempts_increment(consumer, entry);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
-}
-
-void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_queue *queue = consumer->queue;
-    const uint32_t attempts = mpq_attempts_of(queue, seq);
-    /* A counter that has reached its maximum is no longer exact, so it is not decremented. */
-    if (attempts == 0 || attempts == 0xFFFF || mpq_entry_of(consumer, seq)->uncounted)
-        return;
-    mpq_store(queue->attempts[mpq_window_index(queue, seq)],
-              MPQ_ATTEMPTS_TAG(seq) | (attempts - 1));
-    for (uint32_t i = consumer->retried_count; attempts == 2 && i-- > 0;)
-        if (consumer->retried[i] == seq) {
-            consumer->retried[i] = consumer->retried[--consumer->retried_count];
-            return;
-        }
-}
-
-uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
-                            uint64_t offset, const struct mpq_frame *header)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-    uint32_t attempts = mpq_attempts_of(consumer->queue, header->seq), inherited = 0;
-    for (uint32_t at = 0; at + 4 <= header->ext_length;) {
-        uint16_t type, length;
-        memcpy(&type, ext + at, 2);
-        memcpy(&length, ext + at + 2, 2);
-        if (type == 0 || at + 4u + length > header->ext_length)
-            break;
-        if (type == MPQ_EXT_ATTEMPTS && length == 4)
-            memcpy(&inherited, ext + at + 4, 4);
-        at = (at + 4u + length + 7u) & ~7u;
-    }
-    return attempts + inherited;
 }

@@ -1,33 +1,43 @@
-/* attempts.h - Count the deliveries of each item. */
+/* attempts.h - Count the deliveries of each item. The caller holds consumer->mutex. */
 #ifndef MPQ_ACK_ATTEMPTS_H
 #define MPQ_ACK_ATTEMPTS_H
 
 #include "include/mpq.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
 
-/* Returns the number of deliveries of `seq` that the control file records. */
-uint32_t mpq_attempts_of(const struct mpq_queue *queue, uint64_t seq);
+/* Returns the word of the attempts table for `seq`, without its tag, or 0 if there is none. */
+static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
+{
+    const uint64_t word =
+        mpq_load(queue->attempts[mpq_window_index(queue, seq)]) ^ MPQ_ATTEMPTS_TAG(seq);
+    return (word & ~(MPQ_ATTEMPTS_CONFIRMED | UINT16_MAX)) == 0 ? word : 0;
+}
 
-/* Read and write an item's "delayed in place" flag in the control file. The flag means that the
- * item's due time exists only in the consumer's memory and not in its frame, so the flag is
- * meaningful only while that consumer is alive. */
-bool mpq_is_delayed_in_place(const struct mpq_queue *queue, uint64_t seq);
-void mpq_set_delayed_in_place(struct mpq_queue *queue, uint64_t seq, bool delayed);
+/* Fills in out->attempts and out->confirmed for a frame that has no entry yet. */
+void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out);
 
-/* Returns the total number of deliveries of an item. If the frame is a copy made by a move, such as
- * a requeue, this includes the deliveries before the move. */
-uint32_t mpq_attempts_total(const struct mpq_consumer *consumer, const struct mpq_segment *segment,
-                            uint64_t offset, const struct mpq_frame *header);
+/* Counts the delivery of an in-flight item as an attempt. */
+void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Counts one delivery as an attempt. */
-void mpq_attempts_increment(struct mpq_consumer *consumer, uint64_t seq);
+/* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
+void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Records that `seq` was delivered a second time. Returns false if out of memory. */
-bool mpq_retried_add(struct mpq_consumer *consumer, uint64_t seq);
+/* Confirms the attempts of all items in flight, because the consumer is closing normally. */
+void mpq_attempts_confirm_all(struct mpq_consumer *consumer);
 
-/* Undoes the last mpq_attempts_increment() for `seq`. */
-void mpq_attempts_decrement(struct mpq_consumer *consumer, uint64_t seq);
+/* Stores the entry's attempts and due time where the next consumer will find them. */
+void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Fills a new consumer's `retried` list from the control file. Returns false if out of memory. */
-bool mpq_retried_load(struct mpq_consumer *consumer);
+/* Like mpq_entry_store(), but always uses a mark. Can fail only if the entry has no mark yet. */
+mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                          struct mpq_error *error);
+
+/* Returns true if max_attempts is set and `attempts` has reached it. */
+static inline bool mpq_attempts_exhausted(const struct mpq_queue *queue, uint32_t attempts)
+{
+    const uint32_t limit = mpq_load(queue->control->max_attempts);
+    return MPQ_UNLIKELY(limit != 0) && attempts >= limit;
+}
 
 #endif

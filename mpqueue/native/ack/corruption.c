@@ -2,7 +2,7 @@
  *
  * I1. Losses are counted exactly, by sequence number. Numbers that were already settled or never
  *     issued do not count.
- * I2. The ack floor does not pass the start of a lost range until the whole range is counted.
+ * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/) before the consumer skips them. */
 #include "ack/corruption.h"
 
@@ -16,6 +16,7 @@
 #include "ack/ack.h"
 #include "ack/inflight.h"
 #include "ack/recount.h"
+#include "ack/window.h"
 
 static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                         uint64_t items, uint64_t bytes, struct mpq_error *error)
@@ -88,24 +89,28 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
     return first;
 }
 
-/* The item `first` is settled last, so the ack floor stays at the start of the lost range until the
- * whole range is counted. If this process dies partway through, the next consumer finds the range
- * again and counts the remaining items. */
-mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
-                           uint64_t to, uint64_t next_seq, bool extent_known,
-                           struct mpq_error *error)
+/* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
+ * scan at `to`. Returns MPQ_OK if no unsettled item was lost. Records nothing during a peek.
+ *
+ * The item `first` is settled last, so the window start stays there until the whole range is
+ * counted. If this process dies partway through, the next consumer finds the range again and counts
+ * the remaining items. */
+static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
+                              uint64_t to, uint64_t next_seq, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint64_t extent = MPQ_POSITION_GEN(from) == MPQ_POSITION_GEN(to) ? (to - from) << 5 : 0;
-    if (next_seq > first && mpq_window_blocks(consumer, next_seq - 1))
-        return MPQ_EMPTY;
     if (consumer->peeking)
         return mpq_fail_peek_corrupt(queue, error);
     uint64_t lost = 0;
     if (next_seq > first) {
+        const mpq_status status = mpq_window_make_room(consumer, next_seq - 1, error);
+        if (status != MPQ_OK)
+            return status;
         const bool first_lost = !mpq_is_acked(queue, first);
-        mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);
+        const struct mpq_scan_result unreadable = {.frame.header.seq = first};
+        struct mpq_entry *entry = mpq_window_append(consumer, &unreadable, MPQ_ENTRY_LOST);
         uint64_t seq = first + 1;
         for (; seq < next_seq && mpq_in_window(consumer, seq); seq++) {
             if (mpq_is_acked(queue, seq) || count_unissued(queue, seq, seq + 1) != 0)
@@ -123,18 +128,17 @@ mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64
         lost += beyond;
         consumer->record.totals.settled_items += beyond;
         consumer->record.totals.lost_items += beyond;
-        mpq_entry_of(consumer, first)->state = MPQ_ENTRY_SETTLED;
+        entry->state = MPQ_ENTRY_SETTLED;
         consumer->read_seq = next_seq;
+        if (seq < next_seq) /* The window is otherwise empty, so skip to the end of the range. */
+            consumer->record.window_start = next_seq - 1;
     }
     consumer->read_position = to;
     mpq_settle_commit(consumer);
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_mark_corrupt(queue, MPQ_POSITION_GEN(from));
-    /* Recompute the totals, because it is unknown how large the lost items were and how many of
-     * them were delayed. */
-    if (!extent_known)
-        mpq_recount(consumer);
+    mpq_recount(consumer); /* The size of the lost items is unknown. */
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
 }
@@ -222,8 +226,7 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     if (segment != NULL)
         mpq_quarantine(queue, segment, offset,
                        found != 0 ? found : mpq_min64(limit, segment->bytes));
-    status =
-        mpq_record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, false, error);
+    status = record_loss(consumer, first_seq_at(consumer, from), from, to, next_seq, error);
     if (status == MPQ_CORRUPT && segment == NULL && !consumer->peeking)
         mpq_counter_add(queue->control->lost_segments,
                         count_missing_segments(queue, generation, tail.position));

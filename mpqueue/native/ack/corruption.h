@@ -4,17 +4,6 @@
 
 #include "include/mpq.h"
 
-/* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Records nothing during a peek. Pass `extent_known` as true only if the range is one
- * frame that has a valid header and no delay. If it is false, the settled totals are recomputed
- * from the log.
- *
- * Returns MPQ_EMPTY if the range is beyond the ack window, MPQ_OK if no unsettled item was lost,
- * and MPQ_CORRUPT otherwise. */
-mpq_status mpq_record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
-                           uint64_t to, uint64_t next_seq, bool extent_known,
-                           struct mpq_error *error);
-
 /* Moves the read position from a corrupt frame header to the next valid frame, and records the
  * skipped items as lost. `segment` is NULL if the whole file is missing or unusable. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,

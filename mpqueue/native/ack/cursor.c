@@ -1,12 +1,13 @@
 /* cursor.c - Make acks durable in the cursor file, on demand or from a background thread.
  *
- * The file has two slots, which are written alternately. Each slot contains the ack floor, the ack
- * window, the attempt counts above 1, and the totals.
+ * The file has two slots, which are written alternately. Each slot contains the window start, the
+ * ack window, the number of held items, and the totals.
  *
  * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
  * I2. The state to be written is copied under consumer->mutex, so no ack can change it midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
- * I4. A segment is reclaimed only after the floors in both slots have passed it. */
+ * I4. A segment is reclaimed only after both slots show that all of its items are settled.
+ * I5. The marks are synced after the state is copied and before the slot is written. */
 #include "ack/cursor.h"
 
 #include <errno.h>
@@ -23,13 +24,13 @@
 #include "log/flush.h"
 #include "log/flush_timer.h"
 #include "ack/ack.h"
-#include "ack/attempts.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
+#include "ack/timer.h"
 
 static uint64_t slot_bytes(const struct mpq_queue *queue)
 {
-    return MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+    return MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
 }
 
 static uint64_t slot_hash(const struct mpq_queue *queue, uint8_t *slot)
@@ -37,20 +38,37 @@ static uint64_t slot_hash(const struct mpq_queue *queue, uint8_t *slot)
     struct mpq_cursor_slot *head = (void *)slot;
     uint64_t kept = head->hash;
     head->hash = 0;
-    uint64_t hash = mpq_xxh64(slot, slot_bytes(queue), queue->hash_seed);
+    uint64_t hash = mpq_xxh64(slot, head->slot_bytes, queue->hash_seed);
     head->hash = kept;
     return hash;
 }
 
-void mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot)
+uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot)
 {
     struct mpq_cursor_slot *head = (void *)slot;
+    const uint32_t *bitmap = (const void *)(slot + MPQ_CURSOR_HEADER);
+    while (head->window != 0 && bitmap[head->window / 32 - 1] == 0)
+        head->window -= 32;
     head->magic = MPQ_CURSOR_MAGIC;
     head->version = MPQ_FORMAT_VERSION;
-    head->slot_bytes = (uint32_t)slot_bytes(queue);
+    head->slot_bytes = MPQ_CURSOR_HEADER + head->window / 8;
+    head->attempts_count = 0;
     memcpy(head->uuid, queue->uuid, 16);
-    head->window = queue->initial_options.ack_window;
     head->hash = slot_hash(queue, slot);
+    /* Write whole pages, so that the kernel need not read them first. */
+    const uint64_t bytes = (head->slot_bytes + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
+    memset(slot + head->slot_bytes, 0, bytes - head->slot_bytes);
+    return bytes;
+}
+
+static bool has_valid_size(const struct mpq_queue *queue, const struct mpq_cursor_slot *head)
+{
+    if (head->window > queue->initial_options.window_items || head->window % 32 != 0)
+        return false;
+    if (head->version == 1)
+        return head->slot_bytes == slot_bytes(queue) && head->attempts_count <= MPQ_CURSOR_ATTEMPTS;
+    return head->version == MPQ_FORMAT_VERSION && head->attempts_count == 0 &&
+           head->slot_bytes == MPQ_CURSOR_HEADER + head->window / 8;
 }
 
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
@@ -64,11 +82,10 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot)
         return 1;
     if (mpq_io_read(queue->io, fd, slot, bytes, (uint64_t)index * bytes) != 0)
         return -1;
-    return head->magic == MPQ_CURSOR_MAGIC && head->version == MPQ_FORMAT_VERSION &&
-                   head->slot_bytes == bytes && memcmp(head->uuid, queue->uuid, 16) == 0 &&
-                   head->window == queue->initial_options.ack_window &&
-                   head->attempts_count <= MPQ_CURSOR_ATTEMPTS && head->floor <= MPQ_SEQ_MAX &&
-                   head->next_seq <= MPQ_SEQ_MAX && head->hash == slot_hash(queue, slot)
+    return head->magic == MPQ_CURSOR_MAGIC && has_valid_size(queue, head) &&
+                   memcmp(head->uuid, queue->uuid, 16) == 0 && head->window_start <= MPQ_SEQ_MAX &&
+                   head->next_seq <= MPQ_SEQ_MAX && head->held_items <= MPQ_SEQ_MAX &&
+                   head->hash == slot_hash(queue, slot)
                ? 0
                : 1;
 }
@@ -137,8 +154,8 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         if (rc != 0)
             continue;
-        consumer->slot_floor[i] = head->floor;
-        consumer->slot_floor_position[i] = head->floor_position;
+        consumer->slot_releases[i] = head->releases;
+        consumer->slot_position[i] = head->window_position;
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
             consumer->moves_flushed = head->moved_items;
@@ -153,31 +170,20 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
 
 /* ---- writing a cursor slot */
 
-static void fill_bitmap(const struct mpq_queue *queue, uint64_t floor, uint32_t *bitmap)
+static void fill_bitmap(const struct mpq_queue *queue, struct mpq_cursor_slot *head)
 {
-    const uint64_t first = floor >> 5;
-    for (uint32_t i = 0; i < queue->window_words; i++) {
+    uint32_t *bitmap = (void *)((uint8_t *)head + MPQ_CURSOR_HEADER);
+    const uint64_t first = head->window_start >> 5;
+    const uint32_t words =
+        (uint32_t)mpq_min64(queue->window_words, (head->next_seq >> 5) + 1 - first);
+    for (uint32_t i = 0; i < words; i++) {
         const struct mpq_window_word *word = mpq_window_word_at(queue, (first + i) << 5);
         uint64_t value = mpq_load(word->value);
         bool valid =
             value == ~mpq_load(word->complement) && value >> 32 == ((first + i) & 0xFFFFFFFFu);
         bitmap[i] = valid ? (uint32_t)value : 0;
     }
-}
-
-static void fill_attempts(struct mpq_consumer *consumer, struct mpq_cursor_slot *head,
-                          struct mpq_cursor_attempt *attempts)
-{
-    uint32_t count = 0;
-    for (uint32_t i = consumer->retried_count; i-- > 0 && count < MPQ_CURSOR_ATTEMPTS;) {
-        uint64_t seq = consumer->retried[i];
-        if (seq < consumer->record.floor || mpq_is_acked(consumer->queue, seq))
-            continue;
-        attempts[count].seq = seq;
-        attempts[count].attempts = mpq_attempts_of(consumer->queue, seq);
-        count++;
-    }
-    head->attempts_count = count;
+    head->window = words * 32;
 }
 
 /* Returns a number that changes with every delivery, nack and lease expiry. The cursor file stores
@@ -193,12 +199,12 @@ static void snapshot(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    memset(consumer->cursor_buffer, 0, consumer->cursor_bytes);
+    memset(consumer->cursor_buffer, 0, MPQ_CURSOR_HEADER);
     struct mpq_cursor_slot *head = (void *)consumer->cursor_buffer;
     const struct mpq_consumer_snapshot *record = &consumer->record;
     head->number = consumer->cursor_number + 1;
-    head->floor = record->floor;
-    head->floor_position = record->floor_position;
+    head->window_start = record->window_start;
+    head->window_position = record->window_position;
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     head->next_seq = tail.next_seq;
     head->claimed_items = tail.items;
@@ -222,10 +228,9 @@ static void snapshot(struct mpq_consumer *consumer)
     head->dead_items = mpq_load(control->dead_items);
     head->moved_items = mpq_load(control->moved_items);
     consumer->cursor_activity = activity_count(control);
-    uint8_t *at = consumer->cursor_buffer + MPQ_CURSOR_HEADER;
-    fill_bitmap(queue, record->floor, (uint32_t *)(void *)at);
-    fill_attempts(consumer, head, (void *)(at + queue->initial_options.ack_window / 8));
-    mpq_cursor_finalize(queue, consumer->cursor_buffer);
+    head->held_items = record->held_items;
+    head->releases = record->releases;
+    fill_bitmap(queue, head);
 }
 
 static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -235,6 +240,15 @@ static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_err
     snapshot(consumer);
     consumer->cursor_dirty = false;
     MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+/* Records that the acks are still not durable after a failed write, and returns `status`. */
+static mpq_status keep_dirty(struct mpq_consumer *consumer, mpq_status status)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    consumer->cursor_dirty = true;
+    mpq_mutex_unlock(&consumer->mutex);
     return status;
 }
 
@@ -261,39 +275,34 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
      * Only a move under the durability policy `none` leaves its copy unflushed. Flush under every
      * policy anyway, because the policy may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
-        (status = mpq_flush_now(queue, error)) != MPQ_OK) {
-        consumer->cursor_dirty = true;
-        return status;
-    }
+        (status = mpq_flush_now(queue, error)) != MPQ_OK)
+        return keep_dirty(consumer, status);
+    if ((status = mpq_held_sync(consumer, error)) != MPQ_OK)
+        return keep_dirty(consumer, status);
     const int fd = mpq_file_fd(queue, &consumer->cursor_file, "cursor");
     if (fd < 0) {
-        consumer->cursor_dirty = true;
         errno = EBADF;
-        return mpq_fail_errno(
-            error, "%s: cannot write the cursor file (recent acks will not survive a reboot)",
-            queue->path);
+        return keep_dirty(
+            consumer,
+            mpq_fail_errno(
+                error, "%s: cannot write the cursor file (recent acks will not survive a reboot)",
+                queue->path));
     }
-    if (mpq_io_write(io, fd, consumer->cursor_buffer, consumer->cursor_bytes,
-                     (uint64_t)slot * consumer->cursor_bytes) != 0) {
-        /* A failed write does not poison the queue, because the other slot is intact and the next
-         * write goes to the same slot again. */
-        consumer->cursor_dirty = true;
-        return mpq_fail_errno(error,
-                              "%s: writing the cursor failed (recent acks will not survive a "
-                              "reboot until a later write succeeds)",
-                              queue->path);
-    }
+    const uint64_t bytes = mpq_cursor_finalize(queue, consumer->cursor_buffer);
+    /* A failed write does not poison the queue, because the other slot is intact and the next write
+     * goes to the same slot again. */
+    if (mpq_io_write(io, fd, consumer->cursor_buffer, bytes, (uint64_t)slot * slot_bytes(queue)) !=
+        0)
+        return keep_dirty(
+            consumer,
+            mpq_fail_errno(error,
+                           "%s: writing the cursor failed (recent acks will not survive a "
+                           "reboot until a later write succeeds)",
+                           queue->path));
     if (io->datasync(io, fd) != 0) {
-        int failed = errno;
-        consumer->cursor_dirty = true;
+        const int failed = errno;
         mpq_poison(queue, failed, MPQ_STAGE_CURSOR);
-        mpq_fail(error, MPQ_FLUSH_FAILED,
-                 "%s: flushing the cursor failed: %s. Recently acked items may be delivered again "
-                 "after a power failure. Close the queue in every process, then open it again",
-                 queue->path, strerror(failed));
-        if (error != NULL)
-            error->os_errno = failed;
-        return MPQ_FLUSH_FAILED;
+        return keep_dirty(consumer, mpq_fail_acks_unsynced(queue, failed, error));
     }
     /* The acks are not durable if the queue's files have been deleted. */
     if (mpq_check_files_exist(queue, error) == MPQ_REMOVED)
@@ -301,10 +310,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->cursor_number = head->number;
     consumer->moves_flushed = head->moved_items;
     consumer->cursor_next = 1 - slot;
-    consumer->slot_floor[slot] = head->floor;
-    consumer->slot_floor_position[slot] = head->floor_position;
-    mpq_store(queue->control->cursor_floor,
-              mpq_min64(consumer->slot_floor[0], consumer->slot_floor[1]));
+    consumer->slot_releases[slot] = head->releases;
+    consumer->slot_position[slot] = head->window_position;
     mpq_counter_add(queue->control->cursor_writes, 1);
     return MPQ_OK;
 }
@@ -346,31 +353,40 @@ mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *er
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     mpq_status status = mpq_consumer_sync(consumer, error);
-    const uint64_t older_floor =
-        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);
+    const uint64_t older_position =
+        mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
+    /* Write the other slot too if that allows a segment to be reclaimed. */
     if (status == MPQ_OK &&
-        MPQ_POSITION_GEN(consumer->record.floor_position) > MPQ_POSITION_GEN(older_floor))
-        /* Write the other slot too, because a segment can be reclaimed only after the ack floors in
-         * both slots have passed it. */
+        (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
+         consumer->slot_releases[0] != consumer->slot_releases[1]))
         status = mpq_cursor_write(consumer, error);
     return status;
 }
 
-/* ---- the cursor writer thread, which is started on demand to sync acks and free segments */
+/* ---- the cursor writer thread, which is started on demand. It syncs acks and frees segments. It
+ * also ends delays, so that other processes see correct counts while the application is busy. */
 
-static uint64_t floor_generation(const struct mpq_consumer *consumer)
+static uint64_t window_generation(const struct mpq_consumer *consumer)
 {
-    return MPQ_POSITION_GEN(consumer->record.floor_position);
+    return MPQ_POSITION_GEN(consumer->record.window_position);
 }
 
 #define RECLAIM_RETRY_NS (250 * MPQ_MS)
+#define DELAY_CHECK_MIN_NS (10 * MPQ_MS)
+#define DELAY_CHECK_MAX_NS (1000 * MPQ_MS) /* to notice changes of the wall clock */
 #define FOREVER_NS (3600000 * MPQ_MS)
 
 /* Returns true if some fully settled segments have not been freed yet, because the `retain` option
  * keeps them or because removing them failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
-    return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed;
+    return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed ||
+           consumer->held.unfreed;
+}
+
+static bool can_reclaim(const struct mpq_consumer *consumer)
+{
+    return window_generation(consumer) > consumer->reclaimed || consumer->held.emptied;
 }
 
 /* Sleeps for up to `ns` nanoseconds, with consumer->mutex released, until wake_writer() is called.
@@ -394,22 +410,39 @@ static void wake_writer(struct mpq_consumer *consumer)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
+/* Sleeps until the writer is woken or has periodic work to do, and does that work. */
+static void writer_idle(struct mpq_consumer *consumer)
+{
+    const bool unreclaimed = has_unreclaimed(consumer);
+    uint64_t ns = unreclaimed ? RECLAIM_RETRY_NS : FOREVER_NS;
+    consumer->writer_deadline = mpq_heap_min(&consumer->delays);
+    if (consumer->delays.count != 0) {
+        const uint64_t now = mpq_now(consumer);
+        const uint64_t left = mpq_max64(consumer->writer_deadline, now + DELAY_CHECK_MIN_NS) - now;
+        ns = mpq_min64(ns, mpq_min64(left, DELAY_CHECK_MAX_NS));
+    }
+    if (!writer_wait(consumer, ns) && unreclaimed) {
+        mpq_mutex_unlock(&consumer->mutex);
+        mpq_reclaim(consumer);
+        mpq_mutex_lock(&consumer->mutex);
+    }
+}
+
 static void *writer_main(void *argument)
 {
     struct mpq_consumer *consumer = argument;
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
     while (!consumer->writer_stop) {
+        if (consumer->delays.count != 0) {
+            mpq_mutex_unlock(&consumer->mutex);
+            (void)mpq_delays_poll(consumer, NULL);
+            mpq_mutex_lock(&consumer->mutex);
+            if (consumer->writer_stop)
+                break;
+        }
         if (!consumer->writer_sync_requested && !consumer->writer_reclaim_requested) {
-            if (!has_unreclaimed(consumer)) {
-                (void)writer_wait(consumer, FOREVER_NS);
-                continue;
-            }
-            if (!writer_wait(consumer, RECLAIM_RETRY_NS)) {
-                mpq_mutex_unlock(&consumer->mutex);
-                mpq_reclaim(consumer);
-                mpq_mutex_lock(&consumer->mutex);
-            }
+            writer_idle(consumer);
             continue;
         }
         if (!consumer->writer_reclaim_requested) {
@@ -426,6 +459,7 @@ static void *writer_main(void *argument)
             break;
         bool reclaim = consumer->writer_reclaim_requested;
         consumer->writer_sync_requested = consumer->writer_reclaim_requested = false;
+        consumer->held.emptied &= !reclaim;
         mpq_mutex_unlock(&consumer->mutex);
         /* Errors can be ignored here. A failed flush poisons the queue and a failed write leaves
          * the cursor dirty, so the next call that needs durability fails or retries. */
@@ -438,45 +472,46 @@ static void *writer_main(void *argument)
         mpq_mutex_lock(&consumer->mutex);
         /* Another thread may have requested reclamation while the cursor was being written. Cancel
          * that request if no segment is left to reclaim. */
-        if (floor_generation(consumer) <= consumer->reclaimed)
+        if (!can_reclaim(consumer))
             consumer->writer_reclaim_requested = false;
     }
     mpq_mutex_unlock(&consumer->mutex);
     return NULL;
 }
 
-static void request_write(struct mpq_consumer *consumer, bool reclaim, bool persist)
+static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if ((!reclaim || consumer->writer_reclaim_requested) &&
-        (!persist || consumer->writer_sync_requested))
-        return;
-    if (consumer->writer_stop || mpq_load(consumer->queue->control->poison_errno) != 0)
+    const struct mpq_control *control = consumer->queue->control;
+    const uint32_t durability = mpq_load(control->durability);
+    const bool reclaim = !consumer->writer_reclaim_requested && can_reclaim(consumer);
+    const bool persist =
+        (durability == MPQ_DURABILITY_GROUP || durability == MPQ_DURABILITY_INTERVAL) && dirty &&
+        !consumer->writer_sync_requested;
+    const uint64_t deadline = mpq_heap_min(&consumer->delays);
+    if (MPQ_LIKELY(!reclaim && !persist && deadline >= consumer->writer_deadline) ||
+        consumer->writer_stop || mpq_load(control->poison_errno) != 0)
         return;
     consumer->writer_sync_requested |= persist;
     consumer->writer_reclaim_requested |= reclaim;
-    if (!consumer->writer_started) {
-        mpq_io *queue_io = consumer->queue->io;
+    consumer->writer_deadline = mpq_min64(consumer->writer_deadline, deadline);
+    mpq_io *io = consumer->queue->io;
+    if (consumer->writer_started)
+        wake_writer(consumer);
+    else
         consumer->writer_started =
-            queue_io->spawn(queue_io, &consumer->writer_thread, writer_main, consumer) == 0;
-        return;
-    }
-    wake_writer(consumer);
+            io->spawn(io, &consumer->writer_thread, writer_main, consumer) == 0;
 }
 
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint32_t durability = mpq_load(consumer->queue->control->durability);
-    request_write(consumer, floor_generation(consumer) > consumer->reclaimed,
-                  consumer->cursor_dirty && (durability == MPQ_DURABILITY_GROUP ||
-                                             durability == MPQ_DURABILITY_INTERVAL));
+    request_work(consumer, consumer->cursor_dirty);
 }
 
 void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
-    request_write(consumer, floor_generation(consumer) > consumer->reclaimed, false);
+    request_work(consumer, false);
     mpq_mutex_unlock(&consumer->mutex);
 }
 

@@ -9,17 +9,19 @@ mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *err
 /* Reads one slot into a buffer of MPQ_CURSOR_SLOT_BYTES. Returns 0 if the slot is valid, 1 if it is
  * invalid, or -1 with errno set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
-void mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
+
+/* Completes a slot whose `window` field and ack bitmap are set. Returns the bytes to write. */
+uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file, creating it if it is missing. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Wakes the writer thread if there are acks to sync or segments to free. */
+/* Wakes the writer thread if there are acks to sync, segments to free or a new earliest delay. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
-/* Starts reclaiming any settled segments that previous consumers left. */
+/* Starts the thread if previous consumers left settled segments or delayed items. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
 /* Makes all acks durable, and writes both slots if that allows segments to be reclaimed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);

@@ -13,7 +13,7 @@
 #include "ack/timer.h"
 
 #define BUCKETS 1024u
-/* Once this many items have a failure history, failures of other items are not recorded. */
+/* Once this many items have a failure history, a new history replaces one of the others. */
 #define NODES_MAX 4096u
 
 struct node {
@@ -54,10 +54,17 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
     if (consumer->failures == NULL)
         return;
+    /* The newest failure matters most, because its item may be about to become a dead letter. */
+    if (consumer->failures->count == NODES_MAX && *find_link(consumer, seq) == NULL) {
+        uint64_t bucket = seq;
+        while (consumer->failures->buckets[bucket % BUCKETS] == NULL)
+            bucket++;
+        mpq_failure_remove(consumer, consumer->failures->buckets[bucket % BUCKETS]->seq);
+    }
     struct node **at = find_link(consumer, seq), *node = *at;
     const uint32_t bytes = mpq_utf8_truncate(text, length, MPQ_FAILURE_TEXT_MAX);
     if (node == NULL) {
-        if (consumer->failures->count == NODES_MAX || (node = io->alloc(io, sizeof *node)) == NULL)
+        if ((node = io->alloc(io, sizeof *node)) == NULL)
             return;
         *at = node;
         consumer->failures->count++;

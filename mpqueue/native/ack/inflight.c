@@ -1,10 +1,9 @@
-/* inflight.c - Basic operations on the consumer state: checks that the consumer is usable, the heap
- * of items that are ready for delivery, and the counters.
+/* inflight.c - Basic operations on the consumer state: checks that the consumer is usable,
+ * iteration over the entries, and the counters.
  *
- * I1. The ready heap changes only while consumer->mutex is held. */
+ * I1. The entries change only while consumer->mutex is held. */
 #include "ack/inflight.h"
 
-#include "base/array.h"
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -34,43 +33,24 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
     return consumer->closed || mpq_load(consumer->queue->closing) != 0;
 }
 
-bool mpq_ready_push(struct mpq_consumer *consumer, uint64_t seq)
+mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    mpq_io *io = consumer->queue->io;
-    if (consumer->ready_count == consumer->ready_capacity &&
-        !mpq_array_grow(io, &consumer->ready, consumer->ready_count, &consumer->ready_capacity))
-        return false;
-    uint32_t at = consumer->ready_count++;
-    uint64_t *heap = consumer->ready;
-    while (at > 0 && heap[(at - 1) / 2] > seq) {
-        heap[at] = heap[(at - 1) / 2];
-        at = (at - 1) / 2;
-    }
-    heap[at] = seq;
-    return true;
+    return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
 }
 
-uint64_t mpq_ready_pop(struct mpq_consumer *consumer)
+struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    uint64_t *heap = consumer->ready;
-    uint64_t lowest = heap[0];
-    uint64_t last = heap[--consumer->ready_count];
-    uint32_t at = 0;
-    for (;;) {
-        uint32_t child = 2 * at + 1;
-        if (child >= consumer->ready_count)
-            break;
-        if (child + 1 < consumer->ready_count && heap[child + 1] < heap[child])
-            child++;
-        if (heap[child] >= last)
-            break;
-        heap[at] = heap[child];
-        at = child;
+    const uint64_t start = consumer->record.window_start;
+    struct mpq_entry *entry = seq < start ? mpq_held_next(consumer, seq, active) : NULL;
+    if (entry != NULL)
+        return entry;
+    for (seq = mpq_max64(seq, start); seq < consumer->read_seq; seq++) {
+        entry = mpq_window_entry(consumer, seq);
+        if (entry->seq == seq && mpq_entry_matches(entry, active))
+            return entry;
     }
-    heap[at] = last;
-    return lowest;
+    return NULL;
 }
 
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer)
@@ -94,7 +74,7 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local)
 
 bool mpq_nothing_pending(const struct mpq_consumer *consumer)
 {
-    return (consumer->ready_count | consumer->delayed | consumer->moving) == 0 &&
+    return (consumer->ready.count | consumer->delays.count | consumer->moving) == 0 &&
            consumer->read_position >= mpq_tail_read(consumer->queue->control).position;
 }
 
@@ -122,30 +102,4 @@ void mpq_count_in_flight(struct mpq_consumer *consumer, int64_t items, int64_t b
     consumer->in_flight_bytes += (uint64_t)bytes;
     mpq_store(control->reserved_items, consumer->in_flight);
     mpq_store(control->reserved_bytes, consumer->in_flight_bytes);
-}
-
-void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_control *control = consumer->queue->control;
-    consumer->delayed += (uint32_t)by;
-    if (entry->due != MPQ_DUE_PENDING)
-        mpq_store(control->delayed_in_place,
-                  mpq_load(control->delayed_in_place) + (uint64_t)(int64_t)by);
-}
-
-void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    uint64_t *heap = consumer->ready;
-    uint32_t at = 0;
-    while (at < consumer->ready_count && heap[at] != seq)
-        at++;
-    if (at == consumer->ready_count)
-        return;
-    /* Overwrite `seq` by moving each of its ancestors down one level. The root is then redundant,
-     * and mpq_ready_pop() removes it. */
-    for (; at > 0; at = (at - 1) / 2)
-        heap[at] = heap[(at - 1) / 2];
-    (void)mpq_ready_pop(consumer);
 }

@@ -1,12 +1,12 @@
-/* inflight.h - The consumer's state, with one entry for each scanned item in the ack window.
+/* inflight.h - The consumer's state, with one entry for each scanned item that is not settled.
  *
  * Terms used in ack/, retry/ and consumer/:
  * - seq: an item's sequence number.
- * - ack floor: the lowest seq that is not settled.
- * - ack window: a bitmap of the settled items from the floor on, with 32 items in each word.
  * - scan: the consumer's single pass through the frames, in seq order.
  * - entry: the consumer's in-memory record of one scanned item.
- * - ready heap: the seqs of the scanned items that are waiting for delivery or redelivery.
+ * - ack window: a bitmap of the settled items from the window start on, with 32 items in each word.
+ * - held item: an unsettled item below the window start. See held.c.
+ * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
  * - token: a number that identifies one delivery of an item.
  * - in flight: delivered, and not yet settled or nacked.
  * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
@@ -21,36 +21,15 @@
 #include "shm/file_lock.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
+#include "ack/entry.h"
+#include "ack/heap.h"
+#include "ack/held.h"
 
-enum mpq_entry_state {
-    MPQ_ENTRY_NONE,
-    MPQ_ENTRY_IN_FLIGHT,
-    MPQ_ENTRY_READY,
-    MPQ_ENTRY_LOST, /* the first item of a corrupt range whose losses are still being counted */
-    MPQ_ENTRY_SETTLED,
-    MPQ_ENTRY_DELAYED, /* becomes ready when its timer expires */
-    MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
-};
-
-enum mpq_due { /* Whether the totals count an item with a due time as delayed or as ready. */
-               MPQ_DUE_NONE, /* The frame has no due time. */
-               MPQ_DUE_PENDING,
-               MPQ_DUE_NOW /* The due time has passed. */
-};
-
-/* The state of one scanned item. Its index in consumer->entries is its seq modulo the table
- * size. */
-struct mpq_entry {
-    uint64_t seq;
-    uint64_t position;
-    uint64_t next; /* seq of the next scanned frame, or 0 */
-    uint32_t extent;
-    uint32_t token;
-    uint8_t state; /* enum mpq_entry_state */
-    bool uncounted; /* This delivery has not been counted as an attempt yet. */
-    uint8_t due; /* enum mpq_due */
-    bool prefetched; /* in flight, but the application has not received it yet */
-    uint32_t timer; /* index in the timer heap, or 0 */
+struct mpq_isolation { /* see retry/isolation.c */
+    uint64_t seq; /* the suspect that was delivered most recently, or 0 */
+    uint64_t until_ns; /* when other items stop waiting for a suspect */
+    bool waiting; /* A suspect is waiting for the items in flight to finish. */
+    bool held_back; /* The last reserve delivered nothing because of a suspect. */
 };
 
 struct mpq_consumer {
@@ -66,39 +45,35 @@ struct mpq_consumer {
     _Atomic uint32_t close_finished; /* set after the consumer role is released */
     _Atomic uint32_t references; /* held by the opener and by mpq_consumer_retain() callers */
 
-    struct mpq_entry *entries;
+    struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
-    struct mpq_timers *timers; /* NULL until there is a lease or a delay */
+    struct mpq_held held; /* the entries below the window start */
+    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq */
+    struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
+    struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
+    uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
+    uint64_t delays_checked_ns; /* Every deadline in `delays` is later than this time. */
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
-    uint64_t *ready; /* min-heap of the seqs in state MPQ_ENTRY_READY */
-    uint32_t ready_count, ready_capacity;
-    uint64_t *retried; /* seqs of the items that were delivered more than once */
-    uint32_t retried_count, retried_capacity;
+    struct mpq_isolation isolation;
+    uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
-    uint32_t delayed; /* entries in state MPQ_ENTRY_DELAYED */
-    /* Wall clock minus monotonic clock when the delay deadlines were last computed. */
-    uint64_t wall_clock_offset;
-    uint64_t last_delayed_seq, last_delayed_due; /* the frame that the scan delayed most recently */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
-    uint64_t relocate_after_ns; /* earliest time to retry a failed relocation */
-    bool relocating; /* A thread is relocating delayed items. */
+    uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
+    bool compacting; /* A thread is moving items out of a sparse segment. */
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
 
     uint64_t read_position, read_seq; /* where the scan continues */
     uint64_t limit; /* cached result of mpq_visible_limit() */
-    uint64_t last_scanned; /* seq of the newest entry */
     struct mpq_segment *segment; /* reference to the most recently read segment */
     struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
     bool record_open; /* `record` contains uncommitted settlements. */
-    bool record_changed; /* The floor or the totals changed since the last commit. */
-    /* The totals of delayed items changed, so producers may be able to add more delayed items. */
-    bool record_delayed_changed;
-    bool blocked_on_claim, blocked_on_window; /* why the scan stopped */
+    bool record_changed; /* `record` has other uncommitted changes. */
+    bool blocked_on_claim; /* The scan stopped at an unpublished frame. */
     /* The read position at which a waiting reserve found a frame that a live producer had claimed
      * but not yet published, or 0. */
     uint64_t claimed_at;
@@ -109,13 +84,12 @@ struct mpq_consumer {
 
     /* ---- state of the cursor file */
     struct mpq_descriptor cursor_file;
-    uint64_t cursor_bytes;
     uint8_t *cursor_buffer;
     uint64_t cursor_number;
     int cursor_next; /* index of the cursor slot to write next */
-    uint64_t slot_floor_position[2];
-    uint64_t slot_floor[2];
-    bool cursor_dirty; /* Some acks have not been written to the cursor file yet. */
+    uint64_t slot_position[2];
+    uint64_t slot_releases[2];
+    bool cursor_dirty; /* Some acks or delays have not been written to the cursor file yet. */
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
@@ -126,6 +100,7 @@ struct mpq_consumer {
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
+    uint64_t writer_deadline; /* The writer checks the delays no later than this time. */
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
     uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */
 
@@ -136,16 +111,39 @@ struct mpq_consumer {
     _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
 };
 
+/* Returns true if the ack window records the item as settled. */
 bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq);
 
 static inline bool mpq_in_window(const struct mpq_consumer *consumer, uint64_t seq)
 {
-    return (seq >> 5) < (consumer->record.floor >> 5) + consumer->queue->window_words;
+    return (seq >> 5) < (consumer->record.window_start >> 5) + consumer->queue->window_words;
 }
 
-static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
+static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, uint64_t seq)
 {
     return &consumer->entries[seq & consumer->entry_mask];
+}
+
+/* Returns the entry of `seq` or, if there is none, an entry with a different seq. The pointer is
+ * valid until the next mpq_settle_commit(), which can move entries out of the ack window. */
+static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
+{
+    struct mpq_entry *entry = mpq_window_entry(consumer, seq);
+    struct mpq_entry *held = MPQ_LIKELY(entry->seq == seq) ? NULL : mpq_held_find(consumer, seq);
+    return held != NULL ? held : entry;
+}
+
+/* Returns the unsettled entry with the lowest seq that is at least `seq`, or NULL. If `active` is
+ * true, delayed entries are skipped. */
+struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
+
+/* Returns the heap that contains the entry. Its heap_index must not be 0. */
+static inline struct mpq_heap *mpq_heap_of(struct mpq_consumer *consumer,
+                                           const struct mpq_entry *entry)
+{
+    if (entry->state == MPQ_ENTRY_READY)
+        return &consumer->ready;
+    return entry->state == MPQ_ENTRY_DELAYED ? &consumer->delays : &consumer->leases;
 }
 
 /* Adjusts the in-flight item and byte counts and copies them to the control file. */
@@ -157,13 +155,11 @@ static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t se
            entry->token == (uint32_t)token;
 }
 
-bool mpq_ready_push(struct mpq_consumer *consumer, uint64_t seq);
-uint64_t mpq_ready_pop(struct mpq_consumer *consumer);
-void mpq_ready_remove(struct mpq_consumer *consumer, uint64_t seq);
-
 /* Returns true if the consumer will receive no more items: either the handle was shut down with
  * `immediate`, or puts are rejected (by a seal or a shutdown) and every item is settled. */
 bool mpq_drained(const struct mpq_consumer *consumer);
+
+mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Fails if the consumer is closed or was inherited through fork(). */
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error);
@@ -209,10 +205,6 @@ bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
 /* Returns true if no unsettled items remain other than those in flight. */
 bool mpq_nothing_pending(const struct mpq_consumer *consumer);
-
-/* Adds `by` to the number of delayed entries. If the entry's delay exists only in memory, also adds
- * `by` to control->delayed_in_place. */
-void mpq_count_delayed(struct mpq_consumer *consumer, const struct mpq_entry *entry, int by);
 
 /* Asserts that the caller holds consumer->mutex, unless it is a forked child. */
 #define MPQ_ASSERT_CONSUMER_LOCKED(consumer)                                                       \

@@ -1,7 +1,13 @@
 /* reclaim.c - Free settled segments by deleting their files or keeping them for reuse.
  *
- * I1. A segment is freed only if it is below the ack floor of both cursor slots.
- * I2. Every frame below the floor is settled, so none is claimed or in flight.
+ * The ring is the series of consecutive segments from oldest_generation to the tail. A segment
+ * leaves the ring once the window start has passed it. If it still has held items, it is detached:
+ * its file stays until those items are settled, and the segments after it are freed as usual.
+ *
+ * I1. A segment is freed only if it is below the window start of both cursor slots, and both slots
+ *     have counted the release of each of its held items.
+ * I2. Segment files are missing only below the window start, so recovery, which scans from there,
+ *     can treat a missing file as a loss.
  * I3. Nothing is freed while the queue is poisoned by a failed flush.
  * I4. The disk blocks of a deleted file are released early only if no zero-copy view, backup or
  *     hard link still needs its contents. */
@@ -14,6 +20,7 @@
 #include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/meta.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
 #include "log/segment.h"
@@ -21,27 +28,19 @@
 #include "producer/dedup_file.h"
 #include "ack/inflight.h"
 
-static uint32_t count_kept(const struct mpq_queue *queue, uint64_t oldest)
-{
-    uint32_t kept = 0;
-    for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
-        const struct mpq_ring_entry *entry = mpq_ring_at(queue, oldest - back);
-        if (MPQ_STATE_CODE(mpq_load(entry->state)) == MPQ_RING_KEPT &&
-            mpq_load(entry->generation) == oldest - back)
-            kept++;
-    }
-    return kept;
-}
+#define KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
 
-/* Returns true if the file of segment `oldest` can be kept for reuse without exceeding
- * keep_segments or max_segments. `live` counts the segments from `oldest` to the tail, plus one
- * preallocated segment. */
-static bool may_keep(const struct mpq_queue *queue, uint64_t oldest)
+/* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
+ * max_segments. `live` includes that segment and one preallocated segment. */
+static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
-    uint32_t kept = count_kept(queue, oldest);
-    uint64_t live = MPQ_POSITION_GEN(mpq_tail_read(control).position) + 2 - oldest;
-    return kept < mpq_load(control->keep_segments) && kept < 64 &&
+    const uint64_t oldest = mpq_load(control->oldest_generation);
+    const uint64_t live = mpq_ring_used(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 1);
+    uint32_t kept = 0;
+    for (uint64_t back = 1; back <= KEPT_RANGE && back <= oldest; back++)
+        kept += mpq_ring_is_kept(queue, oldest - back);
+    return oldest - generation < KEPT_RANGE / 2 && kept < mpq_load(control->keep_segments) &&
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
@@ -101,22 +100,128 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if the `retain` option requires a settled segment to be kept for longer. The
- * retention period starts at the first call for that segment, and ends early if producers need the
- * space. */
-static bool retained(struct mpq_queue *queue, uint64_t generation)
+ * retention period starts at the first call, which sets *since, and ends early if producers need
+ * the space. */
+static bool retained(struct mpq_queue *queue, uint64_t *since)
 {
     struct mpq_control *control = queue->control;
     const uint64_t retain = mpq_load(control->retain_ns);
-    if (retain == 0 || mpq_load(control->space_waiting) != 0)
+    if (retain == 0 || mpq_load(control->space_waiting) != 0 ||
+        !mpq_ring_has_space(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 2))
         return false;
-    const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_read(control).position);
-    if (tail + 3 - generation >= mpq_load(control->max_segments))
-        return false;
-    struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     const uint64_t now = queue->io->wall_ns(queue->io);
-    if (mpq_load(entry->freed_at) == 0)
-        mpq_store(entry->freed_at, now);
-    return now - mpq_load(entry->freed_at) < retain;
+    if (*since == 0)
+        *since = now;
+    return now - *since < retain;
+}
+
+static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
+{
+    struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
+    uint64_t since = mpq_load(entry->freed_at);
+    const bool result = retained(queue, &since);
+    mpq_store(entry->freed_at, since);
+    return result;
+}
+
+static bool is_durably_settled(const struct mpq_consumer *consumer,
+                               const struct mpq_held_segment *segment)
+{
+    return segment->items == 0 && segment->last_release <= mpq_min64(consumer->slot_releases[0],
+                                                                     consumer->slot_releases[1]);
+}
+
+/* Returns true if the segment has held items according to the consumer or either cursor slot.
+ * Otherwise discards the segment's record, if it has one. */
+static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    struct mpq_held_segment *segment = mpq_held_segment(consumer, generation);
+    const bool needed = segment != NULL && !is_durably_settled(consumer, segment);
+    if (segment != NULL && !needed)
+        mpq_held_segment_remove(consumer, segment);
+    mpq_mutex_unlock(&consumer->mutex);
+    return needed;
+}
+
+/* Durably records in the segment that later segments may be missing. Returns false on failure. */
+static bool detach(struct mpq_consumer *consumer, uint64_t generation)
+{
+    struct mpq_queue *queue = consumer->queue;
+    mpq_mutex_lock(&consumer->mutex);
+    /* Only reclamation removes a record, so the mapping stays valid after the unlock. */
+    struct mpq_segment *mapping = mpq_held_segment(consumer, generation)->mapping;
+    mpq_mutex_unlock(&consumer->mutex);
+    struct mpq_roll roll;
+    if (mapping == NULL || !mpq_roll_read(queue, mapping, &roll))
+        return true;
+    roll.detached = 1;
+    mpq_roll_write(queue, mapping, &roll);
+    if (queue->io->msync(queue->io, mapping->base, MPQ_SEGMENT_FIRST) != 0) {
+        mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
+        return false;
+    }
+    mpq_release_pages(queue->io, mapping->base, mapping->bytes);
+    return true;
+}
+
+/* Frees or detaches the segments of the ring below generation `end`. Returns true if any left. */
+static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
+{
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_control *control = queue->control;
+    const uint64_t first = mpq_load(control->oldest_generation);
+    uint64_t oldest = first;
+    struct mpq_error error;
+    while (oldest < end && !retained_in_ring(queue, oldest)) {
+        const bool needed = is_needed(consumer, oldest);
+        bool kept = true;
+        /* Save the deduplication keys before deleting the frames that contain them. */
+        if ((oldest == first && mpq_dedup_save(queue, &error) != MPQ_OK) ||
+            !(needed ? detach(consumer, oldest) : free_segment(queue, oldest, &kept))) {
+            mpq_store(control->unreclaimed, end - oldest);
+            break;
+        }
+        mpq_counter_add(control->held_segments, needed);
+        atomic_store(&control->oldest_generation, ++oldest);
+        if (!kept)
+            unlink_again(queue, oldest - 1);
+        mpq_store(control->unreclaimed, 0);
+    }
+    return oldest != first;
+}
+
+/* Returns the first detached segment after generation `after` that can be freed now, or 0. */
+static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
+{
+    const uint64_t oldest = mpq_load(consumer->queue->control->oldest_generation);
+    uint64_t found = 0;
+    mpq_mutex_lock(&consumer->mutex);
+    for (uint32_t i = 0; i < consumer->held.count && found == 0; i++) {
+        struct mpq_held_segment *segment = &consumer->held.segments[i];
+        if (segment->generation > after && segment->generation < oldest &&
+            is_durably_settled(consumer, segment) && !retained(consumer->queue, &segment->freed_at))
+            found = segment->generation;
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    return found;
+}
+
+/* Frees the detached segments whose held items are all settled. Returns true if it freed any. */
+static bool free_detached(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_error error;
+    bool freed = false, kept;
+    for (uint64_t generation = 0; (generation = next_to_free(consumer, generation)) != 0;) {
+        if (!freed && mpq_dedup_save(queue, &error) != MPQ_OK)
+            break;
+        if (!free_segment(queue, generation, &kept))
+            continue;
+        (void)is_needed(consumer, generation);
+        freed = true;
+    }
+    return freed;
 }
 
 static void reclaim_segments(struct mpq_consumer *consumer)
@@ -126,33 +231,18 @@ static void reclaim_segments(struct mpq_consumer *consumer)
     /* A closed consumer must not free segments, because another process may be the consumer now. */
     if (consumer->cursor_file.number < 0)
         return;
-    uint64_t durable =
-        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);
-    uint64_t oldest = mpq_load(control->oldest_generation);
-    bool freed_any = false;
-    struct mpq_error error;
-    while (oldest < MPQ_POSITION_GEN(durable) && !retained(queue, oldest)) {
-        bool kept;
-        /* Save the deduplication keys before deleting the frames that contain them. */
-        if (!(freed_any || mpq_dedup_save(queue, &error) == MPQ_OK) ||
-            !free_segment(queue, oldest, &kept)) {
-            mpq_store(control->unreclaimed, MPQ_POSITION_GEN(durable) - oldest);
-            break;
-        }
-        oldest++;
-        atomic_store(&control->oldest_generation, oldest);
-        if (!kept)
-            unlink_again(queue, oldest - 1);
-        mpq_store(control->unreclaimed, 0);
-        freed_any = true;
-    }
+    const uint64_t end =
+        MPQ_POSITION_GEN(mpq_min64(consumer->slot_position[0], consumer->slot_position[1]));
+    bool freed = advance_ring(consumer, end);
+    freed |= mpq_load(control->poison_errno) == 0 && free_detached(consumer);
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);
     mpq_guarded_unlock(queue);
     mpq_mutex_lock(&consumer->mutex);
-    consumer->reclaimed = mpq_max64(consumer->reclaimed, MPQ_POSITION_GEN(durable));
+    consumer->reclaimed = mpq_max64(consumer->reclaimed, end);
+    mpq_held_count_detached(consumer);
     mpq_mutex_unlock(&consumer->mutex);
-    if (freed_any)
+    if (freed)
         mpq_wake(queue, &control->space_event, &control->space_waiting);
 }
 

@@ -4,7 +4,7 @@
 
 #include "include/mpq.h"
 
-/* Frees the segments below the floors of both cursor slots. The caller holds no lock. */
+/* Frees the segments that both cursor slots show to be settled. The caller holds no lock. */
 void mpq_reclaim(struct mpq_consumer *consumer);
 
 #endif

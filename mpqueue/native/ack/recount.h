@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 
 /* Recomputes the totals of settled items and bytes. It counts the unsettled frames between the ack
- * floor and the tail, and subtracts them from the totals that producers have claimed. */
+ * window start and the tail, and subtracts them from the totals that producers have claimed. */
 void mpq_recount(struct mpq_consumer *consumer);
 
 #endif

@@ -9,7 +9,6 @@
 #include "log/frame.h"
 #include "log/segment.h"
 #include "ack/ack.h"
-#include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
@@ -20,8 +19,12 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->segment != NULL && consumer->segment->generation == generation)
         return consumer->segment;
-    struct mpq_queue *queue = consumer->queue;
-    struct mpq_segment *segment = mpq_segment_acquire(queue, generation, error);
+    struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
+    struct mpq_segment *segment = held != NULL ? mpq_held_mapping(consumer, held) : NULL;
+    if (segment != NULL)
+        mpq_segment_retain(segment);
+    else
+        segment = mpq_segment_acquire(consumer->queue, generation, error);
     if (segment == NULL)
         return NULL;
     mpq_segment_release(consumer->segment);
@@ -29,23 +32,15 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
     return segment;
 }
 
-void mpq_item_read_origin(struct mpq_item *item)
+/* If the item is a copy made by a move, sets its epoch and origin_seq to those of the original. */
+static void read_origin(struct mpq_item *item)
 {
-    for (uint32_t at = 0; at + 4 <= item->ext_length;) {
-        uint16_t type, length;
-        memcpy(&type, item->ext + at, 2);
-        memcpy(&length, item->ext + at + 2, 2);
-        if (type == 0 || at + 4u + length > item->ext_length)
-            return;
-        if (type == MPQ_EXT_ORIGIN && length == 32) {
-            memcpy(&item->epoch, item->ext + at + 4 + 16, 8);
-            memcpy(&item->origin_seq, item->ext + at + 4 + 24, 8);
-        } else if (type == MPQ_EXT_ATTEMPTS && length == 4) {
-            memcpy(&item->attempts, item->ext + at + 4, 4);
-        } else if (type == MPQ_EXT_REASON) {
-            item->attempts = 0; /* A dead letter does not inherit the original's attempts. */
-        }
-        at = (at + 4u + length + 7u) & ~7u;
+    size_t length;
+    const uint8_t *origin =
+        mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_ORIGIN, &length);
+    if (origin != NULL && length == 32) {
+        memcpy(&item->epoch, origin + 16, 8);
+        memcpy(&item->origin_seq, origin + 24, 8);
     }
 }
 
@@ -75,9 +70,9 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     item->body = item->ext + header->ext_length;
     item->origin_seq = item->seq;
     item->epoch = mpq_segment_epoch(consumer->queue, out->segment);
-    item->attempts = 0;
+    item->attempts = out->attempts;
     if (item->ext_length != 0)
-        mpq_item_read_origin(item);
+        read_origin(item);
 }
 
 mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_entry *entry,
@@ -88,6 +83,9 @@ mpq_status mpq_entry_read_frame(struct mpq_consumer *consumer, const struct mpq_
     if (out->segment == NULL && error->status != MPQ_CORRUPT)
         return error->status;
     out->offset = MPQ_POSITION_OFF(entry->position);
+    out->attempts = entry->attempts;
+    out->confirmed = entry->confirmed;
+    out->marked = entry->marked;
     return out->segment != NULL &&
                    mpq_frame_read(consumer->queue, out->segment, out->offset, entry->seq,
                                   &out->frame) == MPQ_FRAME_VALID &&
@@ -102,11 +100,11 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t generation = MPQ_POSITION_GEN(entry->position);
-    mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_LOST);
+    const uint64_t offset = MPQ_POSITION_OFF(entry->position), extent = entry->extent;
+    mpq_settle(consumer, entry->seq, extent, MPQ_SETTLE_LOST);
     mpq_settle_commit(consumer);
     mpq_segment_mark_corrupt(consumer->queue, generation);
-    return mpq_report_corruption(consumer, generation, MPQ_POSITION_OFF(entry->position), 1,
-                                 entry->extent, error);
+    return mpq_report_corruption(consumer, generation, offset, 1, extent, error);
 }
 
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
@@ -119,7 +117,6 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
         return status;
     memset(item, 0, sizeof *item);
     mpq_item_from_frame(consumer, &out, NULL, item);
-    item->attempts += mpq_attempts_of(consumer->queue, entry->seq);
     return MPQ_OK;
 }
 

@@ -10,8 +10,22 @@ struct mpq_scan_result {
     struct mpq_segment *segment;
     uint64_t offset;
     struct mpq_frame_info frame;
+    uint16_t attempts; /* deliveries so far */
+    bool confirmed, marked; /* see struct mpq_entry */
     mpq_status status; /* why the scan stopped */
 };
+
+static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result *frame,
+                                                    uint64_t position, enum mpq_entry_state state)
+{
+    return (struct mpq_entry){.seq = frame->frame.header.seq,
+                              .position = position,
+                              .extent = (uint32_t)mpq_min64(frame->frame.extent, UINT32_MAX),
+                              .attempts = frame->attempts,
+                              .state = (uint8_t)state,
+                              .confirmed = frame->confirmed,
+                              .marked = frame->marked};
+}
 
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,
                                          struct mpq_error *error);
@@ -28,10 +42,6 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
 /* Reads an in-flight item again, or returns MPQ_STALE. The caller holds no lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
-
-/* If the item is a copy made by a move, sets its epoch, origin_seq and attempts to the values of
- * the original, which are stored in the frame's extension. */
-void mpq_item_read_origin(struct mpq_item *item);
 
 /* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if they fit.
  * Otherwise `item` points into the segment and holds a reference to it. Copying can raise SIGBUS,

@@ -1,161 +1,34 @@
-/* timer.c - A min-heap of deadlines, with at most one for each entry.
+/* timer.c - Deadlines of leases and delayed items.
  *
- * A deadline is the lease expiry of an in-flight item or the due time of a delayed item. There is
- * no timer thread. Reserve, peek and skip check the earliest deadline, and a wait for items ends at
- * that time. The heap is allocated only if leases or delays are used.
+ * A frame stores its due time as wall-clock time. The consumer subtracts wall_offset to get a
+ * monotonic deadline, so equal due times give equal deadlines. A later change of the wall clock can
+ * shorten the remaining delay but never extends it.
  *
- * I1. entry->timer is the 1-based heap index of the entry's deadline, or 0 if it has none.
- * I2. A deadline is one word, with the time in the high bits and the entry index in the low bits,
- *     so deadlines compare as integers.
- * I3. Deadlines use the monotonic clock and never expire early.
- * I4. If an item's delay is not stored in its frame, the item is flagged in the control file, so
- *     that other processes can tell that it is delayed. */
+ * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
+ * I2. The scan treats an item as due only if its deadline is at most delays_checked_ns. Every
+ * earlier item with the same due time is then ready too, so such items are delivered in seq order.
+ * I3. control->delayed_items is the number of delayed entries. */
 #include "ack/timer.h"
 
-#include "shm/handle.h"
-#include "ack/attempts.h"
-#include "ack/inflight.h"
+#include "log/frame.h"
 
-#define ENTRY_BITS 22 /* width of an entry index; ack_window is at most 2^22 */
-#define UNIT_BITS 18 /* The time unit is 0.26 ms, which gives a range of 36 years. */
-#define ENTRY_MASK ((1ULL << ENTRY_BITS) - 1)
-#define DUE_MAX ((1ULL << (64 - ENTRY_BITS)) - 1)
+/* Smaller changes of the wall clock are ignored. */
+#define CLOCK_STEP_NS ((int64_t)MPQ_MS)
+#define DELAY_MAX_NS (1ULL << 62) /* keeps sums of times from overflowing */
 
-struct mpq_timers {
-    uint64_t count;
-    uint64_t heap[]; /* heap[1..count] is in use. */
-};
-
-static uint64_t now_ns(const struct mpq_consumer *consumer)
+uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns)
 {
-    return consumer->queue->io->monotonic_ns(consumer->queue->io);
-}
-
-static uint64_t due_ns(uint64_t deadline)
-{
-    const uint64_t due = deadline >> ENTRY_BITS;
-    return due == DUE_MAX ? UINT64_MAX : due << UNIT_BITS;
-}
-
-static uint64_t due_after(uint64_t now, uint64_t ns)
-{
-    const uint64_t unit = 1ULL << UNIT_BITS;
-    if (ns > UINT64_MAX - now - unit)
-        return DUE_MAX;
-    return mpq_min64((now + ns + unit - 1) >> UNIT_BITS, DUE_MAX);
-}
-
-static struct mpq_entry *entry_of(struct mpq_consumer *consumer, uint64_t deadline)
-{
-    return &consumer->entries[deadline & ENTRY_MASK];
-}
-
-static void heap_store(struct mpq_consumer *consumer, uint64_t index, uint64_t deadline)
-{
-    consumer->timers->heap[index] = deadline;
-    entry_of(consumer, deadline)->timer = (uint32_t)index;
-}
-
-/* Inserts a deadline, starting at the vacant `index` and sifting up or down. */
-static void sift(struct mpq_consumer *consumer, uint64_t index, uint64_t deadline)
-{
-    const struct mpq_timers *timers = consumer->timers;
-    while (index > 1 && timers->heap[index / 2] > deadline) {
-        heap_store(consumer, index, timers->heap[index / 2]);
-        index /= 2;
-    }
-    for (uint64_t child; (child = 2 * index) <= timers->count; index = child) {
-        if (child < timers->count && timers->heap[child + 1] < timers->heap[child])
-            child++;
-        if (timers->heap[child] >= deadline)
-            break;
-        heap_store(consumer, index, timers->heap[child]);
-    }
-    heap_store(consumer, index, deadline);
-}
-
-bool mpq_timers_init(struct mpq_consumer *consumer)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    mpq_io *io = consumer->queue->io;
-    /* The heap has a slot for every entry, so it never grows. Untouched pages use no memory. */
-    if (consumer->timers == NULL)
-        consumer->timers =
-            io->alloc(io, sizeof *consumer->timers + (consumer->entry_mask + 2) * sizeof(uint64_t));
-    return consumer->timers != NULL;
-}
-
-/* Returns true if the item has a delay that is not stored in its frame. */
-static bool is_delayed_in_place(const struct mpq_entry *entry)
-{
-    return entry->state == MPQ_ENTRY_DELAYED && entry->due != MPQ_DUE_PENDING;
-}
-
-void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (is_delayed_in_place(entry))
-        mpq_set_delayed_in_place(consumer->queue, entry->seq, true);
-    const uint64_t entry_index = (uint64_t)(entry - consumer->entries);
-    const uint64_t index = entry->timer != 0 ? entry->timer : ++consumer->timers->count;
-    sift(consumer, index, due_after(now_ns(consumer), ns) << ENTRY_BITS | entry_index);
-}
-
-void mpq_timer_align(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                     const struct mpq_entry *other)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t *heap = consumer->timers->heap;
-    sift(consumer, entry->timer,
-         (heap[other->timer] & ~ENTRY_MASK) | (heap[entry->timer] & ENTRY_MASK));
-}
-
-void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_timers *timers = consumer->timers;
-    const uint64_t index = entry->timer;
-    const uint64_t last = timers->heap[timers->count--];
-    if (is_delayed_in_place(entry))
-        mpq_set_delayed_in_place(consumer->queue, entry->seq, false);
-    entry->timer = 0;
-    if (index <= timers->count)
-        sift(consumer, index, last);
-}
-
-uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t due = due_ns(consumer->timers->heap[entry->timer]), now = now_ns(consumer);
-    return due > now ? due - now : 0;
+    return mpq_now(consumer) + mpq_min64(ns, DELAY_MAX_NS);
 }
 
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const struct mpq_timers *timers = consumer->timers;
-    if (timers == NULL || timers->count == 0)
+    const uint64_t deadline =
+        mpq_min64(mpq_heap_min(&consumer->leases), mpq_heap_min(&consumer->delays));
+    if (deadline == UINT64_MAX)
         return UINT64_MAX;
-    const uint64_t due = due_ns(timers->heap[1]), now = now_ns(consumer);
-    return due > now ? due - now : 0;
-}
-
-struct mpq_entry *mpq_timers_next_expired(struct mpq_consumer *consumer, uint64_t *now)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const struct mpq_timers *timers = consumer->timers;
-    if (timers == NULL || timers->count == 0)
-        return NULL;
-    if (*now == 0)
-        *now = now_ns(consumer);
-    return due_ns(timers->heap[1]) <= *now ? entry_of(consumer, timers->heap[1]) : NULL;
-}
-
-void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    mpq_timer_stop(consumer, entry);
-    mpq_count_delayed(consumer, entry, -1);
+    return deadline - mpq_min64(deadline, mpq_now(consumer));
 }
 
 bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
@@ -164,4 +37,138 @@ bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mp
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return entry->seq == seq && entry->state == MPQ_ENTRY_IN_FLIGHT &&
            entry->token == (uint32_t)token && !mpq_lease_is_expired(consumer, entry);
+}
+
+/* ---- the wall clock */
+
+/* Returns the amount by which wall_offset must change, or 0 if the wall clock was not changed. The
+ * monotonic clock is read on both sides of the wall clock, so that preemption is not mistaken for a
+ * change. The corrected offset is never too high, so no delay ends early. */
+static int64_t clock_step(const struct mpq_consumer *consumer)
+{
+    mpq_io *io = consumer->queue->io;
+    const uint64_t before = io->monotonic_ns(io);
+    const uint64_t expected = io->wall_ns(io) - consumer->wall_offset;
+    const int64_t step = (int64_t)(expected - io->monotonic_ns(io));
+    return step > CLOCK_STEP_NS || (int64_t)(expected - before) < -CLOCK_STEP_NS ? step : 0;
+}
+
+bool mpq_deadline_due(const struct mpq_consumer *consumer)
+{
+    return mpq_timers_next_timeout(consumer) == 0 ||
+           (consumer->delays.count != 0 && clock_step(consumer) > 0);
+}
+
+static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, uint64_t enqueued_at)
+{
+    const uint64_t now = mpq_now(consumer), wall = now + consumer->wall_offset;
+    /* If the clock was set back to before the put, measure from the time of the put, so that the
+     * remaining delay never exceeds the requested delay. */
+    const uint64_t from = enqueued_at > wall + 2 * MPQ_MS ? enqueued_at : wall;
+    return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
+                      : now - mpq_min64(from - due, now);
+}
+
+/* Shortens the deadlines of the items that are due sooner after a change of the wall clock. */
+static void recompute_deadlines(struct mpq_consumer *consumer)
+{
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
+        if (entry->state != MPQ_ENTRY_DELAYED || !entry->marked)
+            continue;
+        const uint64_t offset = MPQ_POSITION_OFF(entry->position);
+        const struct mpq_segment *segment =
+            mpq_held_mapping(consumer,
+                             mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position)));
+        struct mpq_frame_info info;
+        if (segment == NULL ||
+            mpq_frame_read(consumer->queue, segment, offset, entry->seq, &info) != MPQ_FRAME_VALID)
+            continue;
+        const uint64_t deadline =
+            deadline_of(consumer, mpq_frame_due(segment, offset, &info.header),
+                        info.header.enqueued_at);
+        if (deadline < mpq_heap_key(&consumer->delays, entry))
+            mpq_heap_set(&consumer->delays, entry, deadline);
+    }
+}
+
+static void follow_wall_clock(struct mpq_consumer *consumer)
+{
+    const int64_t step = clock_step(consumer);
+    consumer->wall_offset += (uint64_t)step;
+    if (step > 0 && consumer->delays.count != 0)
+        recompute_deadlines(consumer);
+}
+
+/* ---- delays */
+
+uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
+                            uint64_t offset, const struct mpq_frame *header)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t due = mpq_frame_due(segment, offset, header);
+    if (due == 0)
+        return 0;
+    if (consumer->delays.count == 0) /* Otherwise the current reserve has already done this. */
+        (void)mpq_delays_expire(consumer, NULL);
+    const uint64_t deadline = deadline_of(consumer, due, header->enqueued_at);
+    return deadline > consumer->delays_checked_ns ? deadline : 0;
+}
+
+uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    return mpq_heap_key(&consumer->delays, entry) + consumer->wall_offset +
+           (uint64_t)clock_step(consumer);
+}
+
+static void set_state(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                      enum mpq_entry_state state)
+{
+    const enum mpq_entry_state before = entry->state;
+    entry->state = (uint8_t)state;
+    mpq_store(consumer->queue->control->delayed_items, consumer->delays.count);
+    if (entry->held)
+        mpq_held_update(consumer, entry, before);
+}
+
+void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t deadline)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (consumer->delays.count == 0)
+        follow_wall_clock(consumer);
+    mpq_heap_set(&consumer->delays, entry, deadline);
+    set_state(consumer, entry, MPQ_ENTRY_DELAYED);
+}
+
+void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                   enum mpq_entry_state state)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    mpq_heap_remove(&consumer->delays, entry);
+    set_state(consumer, entry, state);
+}
+
+mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    follow_wall_clock(consumer);
+    const uint64_t now = mpq_now(consumer);
+    while (mpq_heap_min(&consumer->delays) <= now) {
+        if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
+            return mpq_fail_memory(consumer, error);
+        struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
+        mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
+        mpq_heap_set(&consumer->ready, entry, entry->seq);
+    }
+    consumer->delays_checked_ns = now;
+    return MPQ_OK;
+}
+
+mpq_status mpq_delays_poll(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    if (consumer->delays.count != 0)
+        status = mpq_delays_expire(consumer, error);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
 }

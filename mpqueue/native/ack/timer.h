@@ -1,5 +1,5 @@
-/* timer.h - Deadlines of entries: lease expiry and the due time of delayed items. The caller holds
- * consumer->mutex. */
+/* timer.h - Deadlines of entries: lease expiry and the end of a delay. Deadlines are times on the
+ * monotonic clock, in ns. Unless noted, the caller holds consumer->mutex. */
 #ifndef MPQ_ACK_TIMER_H
 #define MPQ_ACK_TIMER_H
 
@@ -7,41 +7,50 @@
 #include "base/util.h"
 #include "ack/inflight.h"
 
-/* Returns true if `token` identifies the current delivery and its lease has not expired. */
-bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
-                            uint64_t seq, uint64_t token);
+static inline uint64_t mpq_now(const struct mpq_consumer *consumer)
+{
+    return consumer->queue->io->monotonic_ns(consumer->queue->io);
+}
 
-/* Allocates the heap if necessary. Call before mpq_timer_set(). Returns false if out of memory. */
-bool mpq_timers_init(struct mpq_consumer *consumer);
-
-/* Sets or replaces the entry's deadline, `ns` nanoseconds from now. */
-void mpq_timer_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
-
-/* Replaces the entry's deadline with that of `other`, so that both expire together. Both deadlines
- * must exist. */
-void mpq_timer_align(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                     const struct mpq_entry *other);
-
-/* Removes the entry's deadline, which must exist. */
-void mpq_timer_stop(struct mpq_consumer *consumer, struct mpq_entry *entry);
-
-/* Returns the nanoseconds until the entry's deadline, which must exist, or 0 if it has passed. */
-uint64_t mpq_timer_remaining(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
+/* Returns the deadline that is `ns` nanoseconds from now. */
+uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns);
 
 /* Returns the nanoseconds until the earliest deadline, or UINT64_MAX if there is none. */
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 
-/* Returns an entry whose deadline has passed, or NULL. *now caches the time between calls and must
- * initially be 0. */
-struct mpq_entry *mpq_timers_next_expired(struct mpq_consumer *consumer, uint64_t *now);
+/* Returns true if a deadline has passed, or may have passed because the wall clock was changed. */
+bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
+/* Returns true if an in-flight item has a lease that has expired. */
 static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
                                         const struct mpq_entry *entry)
 {
-    return MPQ_UNLIKELY(entry->timer != 0) && mpq_timer_remaining(consumer, entry) == 0;
+    return MPQ_UNLIKELY(entry->heap_index != 0) &&
+           mpq_heap_key(&consumer->leases, entry) <= mpq_now(consumer);
 }
 
-/* Ends the delay of an entry in state MPQ_ENTRY_DELAYED. The caller sets the new state. */
-void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry);
+/* Returns true if `token` identifies the current delivery and its lease has not expired. */
+bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                            uint64_t seq, uint64_t token);
+
+/* Returns the deadline for the due time of a frame, or 0 if the item is ready. */
+uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
+                            uint64_t offset, const struct mpq_frame *header);
+
+/* Returns the due time of a delayed entry, in ns since 1970. */
+uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
+/* Delays an entry that is in no heap. Requires mpq_heap_reserve() on consumer->delays. */
+void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t deadline);
+
+/* Ends the delay of an entry and gives it a new state. */
+void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                   enum mpq_entry_state state);
+
+/* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */
+mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error);
+
+/* Like mpq_delays_expire(), but the caller holds no lock. */
+mpq_status mpq_delays_poll(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

@@ -58,25 +58,33 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
     return view;
 }
 
-bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item)
+bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 {
     /* SYNC reuse: the caller's reads of the body must complete before oldest_generation is loaded.
      * This fence pairs with the store in reclaim_segments(). A producer reuses a segment file only
      * after that store, so the body was intact if the segment has not been freed yet. */
     atomic_thread_fence(memory_order_acquire);
-    return mpq_load(consumer->queue->control->oldest_generation) <= item->segment->generation;
+    const uint64_t generation = item->segment->generation;
+    if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))
+        return true;
+    /* A segment that has left the ring is freed only after its last held item is settled. */
+    const bool local = mpq_consumer_lock_if_local(consumer);
+    const struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
+    const bool intact = held != NULL && held->items != 0;
+    mpq_consumer_unlock_if_local(consumer, local);
+    return intact;
 }
 
 mpq_status mpq_check_item_settled(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);
-    /* Only segments below the ack floor are freed. If oldest_generation is above the floor's
-     * segment, the control file must have been overwritten. */
+    /* Only segments below the window start are freed. If oldest_generation is above the window
+     * start's segment, the control file must have been overwritten. */
     const bool local = mpq_consumer_lock_if_local(consumer);
-    const uint64_t floor = MPQ_POSITION_GEN(consumer->record.floor_position);
+    const uint64_t window_start = MPQ_POSITION_GEN(consumer->record.window_position);
     mpq_consumer_unlock_if_local(consumer, local);
-    if (status == MPQ_OK && mpq_load(queue->control->oldest_generation) > floor)
+    if (status == MPQ_OK && mpq_load(queue->control->oldest_generation) > window_start)
         status = mpq_fail_overwritten(queue, error);
     return status;
 }

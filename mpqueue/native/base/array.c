@@ -1,4 +1,4 @@
-/* array.c - Growable arrays of 64-bit integers.
+/* array.c - Growable arrays.
  *
  * I1. A failed allocation leaves the array unchanged. */
 #include "base/array.h"
@@ -9,16 +9,17 @@
 
 #define INITIAL_CAPACITY 64u
 
-bool mpq_array_grow(mpq_io *io, uint64_t **array, uint32_t count, uint32_t *capacity)
+void *mpq_array_reserve(mpq_io *io, void *array, size_t size, uint32_t count, uint32_t *capacity)
 {
+    if (count < *capacity)
+        return array;
     const uint32_t new_capacity = *capacity == 0 ? INITIAL_CAPACITY : *capacity * 2;
-    uint64_t *grown = io->alloc(io, new_capacity * sizeof *grown);
+    void *grown = new_capacity > count ? io->alloc(io, new_capacity * size) : NULL;
     if (grown == NULL)
-        return false;
+        return NULL;
     if (count != 0)
-        memcpy(grown, *array, count * sizeof *grown);
-    io->free(io, *array);
-    *array = grown;
+        memcpy(grown, array, count * size);
+    io->free(io, array);
     *capacity = new_capacity;
-    return true;
+    return grown;
 }

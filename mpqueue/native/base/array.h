@@ -1,11 +1,11 @@
-/* array.h - Growable arrays of 64-bit integers. */
+/* array.h - Growable arrays. */
 #ifndef MPQ_BASE_ARRAY_H
 #define MPQ_BASE_ARRAY_H
 
 #include "base/io.h"
 
-/* Doubles the capacity of *array, or allocates it if the capacity is 0, and keeps the first `count`
- * elements. Returns false and changes nothing if memory runs out. Free the array with io->free. */
-bool mpq_array_grow(mpq_io *io, uint64_t **array, uint32_t count, uint32_t *capacity);
+/* Makes room for one more element in an array that has `count` elements of `size` bytes. Returns
+ * the array, which may have moved, or NULL if memory runs out. Free the array with io->free. */
+void *mpq_array_reserve(mpq_io *io, void *array, size_t size, uint32_t count, uint32_t *capacity);
 
 #endif

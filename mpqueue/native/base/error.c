@@ -52,8 +52,6 @@ const char *mpq_full_reason_name(uint32_t reason)
     case MPQ_FULL_CAPACITY: return "capacity";
     case MPQ_FULL_BYTES: return "bytes";
     case MPQ_FULL_RING: return "ring";
-    case MPQ_FULL_SCHEDULED: return "scheduled";
-    case MPQ_FULL_PINNED: return "pinned";
     default: return "unknown";
     }
 }

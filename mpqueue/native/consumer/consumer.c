@@ -22,6 +22,7 @@
 #include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure.h"
+#include "ack/held_load.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"
 #include "ack/recount.h"
@@ -50,7 +51,6 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         return status;
     consumer->record = mpq_consumer_record_read(control);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    record->due = 0; /* This consumer's scan will count the delayed items that are due. */
     /* The record contains the most recently modified word of the ack window. Copy that word to the
      * window, because the previous consumer may have died after committing the record but before
      * updating the window. */
@@ -63,19 +63,20 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
         }
         recount = window_is_corrupt(queue);
     }
-    consumer->read_position = record->floor_position;
-    consumer->read_seq = record->floor;
+    mpq_counter_add(control->consumer_opens, 1);
+    consumer->read_position = record->window_position;
+    consumer->read_seq = record->window_start;
     consumer->reclaimed = mpq_load(control->oldest_generation);
     mpq_store(control->reserved_items, 0);
     mpq_store(control->reserved_bytes, 0);
-    mpq_store(control->delayed_in_place, 0);
+    mpq_store(control->delayed_items, 0);
+    mpq_store(control->active_held_position, 0);
     mpq_store(control->blocked_on_claim, 0);
-    mpq_store(control->blocked_on_window, 0);
     status = mpq_cursor_attach(consumer, error);
+    if (status == MPQ_OK)
+        status = mpq_held_load(consumer, &recount, error);
     if (status == MPQ_OK && recount)
         mpq_recount(consumer);
-    if (status == MPQ_OK && !mpq_retried_load(consumer))
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     mpq_store(control->read_seq, consumer->read_seq);
     mpq_store(control->read_position, consumer->read_position);
     return status;
@@ -98,6 +99,7 @@ static void release_segments(struct mpq_consumer *consumer)
     mpq_segment_release(consumer->segment);
     mpq_segment_release(consumer->view);
     consumer->segment = consumer->view = NULL;
+    mpq_held_unmap(consumer);
 }
 
 static void free_resources(struct mpq_consumer *consumer)
@@ -107,15 +109,14 @@ static void free_resources(struct mpq_consumer *consumer)
     mpq_descriptor_close(io, &consumer->notify_file);
     release_segments(consumer);
     io->free(io, consumer->entries);
-    io->free(io, consumer->timers);
+    mpq_held_free(consumer);
+    mpq_heap_free(io, &consumer->ready);
+    mpq_heap_free(io, &consumer->leases);
+    mpq_heap_free(io, &consumer->delays);
     mpq_failures_free(consumer);
     mpq_dead_letter_free(consumer);
-    io->free(io, consumer->ready);
-    io->free(io, consumer->retried);
     io->free(io, consumer->cursor_buffer);
     consumer->entries = NULL;
-    consumer->timers = NULL;
-    consumer->ready = consumer->retried = NULL;
     consumer->cursor_buffer = NULL;
 }
 
@@ -156,16 +157,17 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         return status;
     struct mpq_consumer *consumer = io->alloc(io, sizeof *consumer);
     uint64_t table = 64;
-    while (table < queue->initial_options.ack_window)
+    while (table < queue->initial_options.window_items)
         table *= 2;
     if (consumer != NULL) {
         consumer->queue = queue;
         atomic_store(&consumer->references, 1);
         consumer->cursor_file.number = consumer->notify_file.number = -1;
         consumer->entry_mask = table - 1;
+        consumer->writer_deadline = UINT64_MAX;
         consumer->entries = io->alloc(io, table * sizeof *consumer->entries);
-        consumer->cursor_bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
-        consumer->cursor_buffer = io->alloc(io, consumer->cursor_bytes);
+        consumer->cursor_buffer =
+            io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     }
     if (consumer == NULL || consumer->entries == NULL || consumer->cursor_buffer == NULL) {
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
@@ -244,12 +246,21 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
     return status;
 }
 
+static mpq_status confirm_attempts(struct mpq_consumer *consumer)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
+    mpq_attempts_confirm_all(consumer);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
 static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_notify_stop(consumer);
     mpq_cursor_writer_stop(consumer);
     mpq_dead_letter_close(consumer);
+    (void)confirm_attempts(consumer); /* A failure costs the items only one extra attempt. */
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);
@@ -257,15 +268,14 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
         status = MPQ_OK;
     else if (status == MPQ_OK)
         mpq_reclaim(consumer);
+    pthread_mutex_lock(&consumer->cursor_mutex);
     mpq_mutex_lock(&consumer->mutex);
     consumer->closed = true; /* Calls that lock the mutex after this point fail. */
     consumer->in_flight = consumer->in_flight_bytes = 0;
     mpq_store(queue->control->reserved_items, 0);
     mpq_store(queue->control->reserved_bytes, 0);
-    mpq_store(queue->control->delayed_in_place, 0);
     release_segments(consumer);
     mpq_mutex_unlock(&consumer->mutex);
-    pthread_mutex_lock(&consumer->cursor_mutex);
     mpq_descriptor_close(queue->io, &consumer->cursor_file);
     pthread_mutex_unlock(&consumer->cursor_mutex);
     mpq_store(queue->control->consumer, 0);

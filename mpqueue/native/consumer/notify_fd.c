@@ -23,24 +23,18 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 #include "ack/inflight.h"
-#include "retry/dead_letter.h"
-#include "retry/delay.h"
-#include "retry/relocate.h"
-#include "consumer/scan.h"
+#include "consumer/reserve_wait.h"
 
 #define FOREVER_NS (3600000 * MPQ_MS)
 
 /* Returns true if the descriptor should become readable because a reserve might return an item or
- * an error. This includes the case where the last scan stopped at an unpublished frame or at the
- * end of the ack window, because only another reserve can tell whether the scan can continue. */
-static bool should_signal(const struct mpq_consumer *consumer)
+ * an error. This includes the case where the last scan stopped at an unpublished frame, because
+ * only another reserve can tell whether the scan can continue. */
+static bool should_signal(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_queue *queue = consumer->queue;
-    return consumer->ready_count != 0 || consumer->has_pending_error ||
-           mpq_deadline_due(consumer) || mpq_dead_letter_due(consumer) ||
-           mpq_relocate_due(consumer) || mpq_visible_limit(queue) > consumer->read_position ||
-           mpq_drained(consumer) || mpq_check_control(queue, NULL) != MPQ_OK;
+    return mpq_reserve_has_work(consumer, true) ||
+           mpq_check_control(consumer->queue, NULL) != MPQ_OK;
 }
 
 static void signal_fd(struct mpq_consumer *consumer)

@@ -18,10 +18,11 @@
 #include "ack/corruption.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
+#include "ack/window.h"
+#include "retry/compaction.h"
 #include "retry/dead_letter.h"
-#include "retry/delay.h"
+#include "retry/isolation.h"
 #include "retry/lease.h"
-#include "retry/relocate.h"
 #include "consumer/notify_fd.h"
 #include "consumer/reserve_fast.h"
 #include "consumer/reserve_wait.h"
@@ -34,53 +35,45 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->prefetched = false;
     item->token = entry->token;
-    item->attempts += (uint32_t)mpq_min64(mpq_attempts_of(consumer->queue, item->seq) + 1, 0xFFFF);
-    entry->uncounted = consumer->supervised;
-    if (!entry->uncounted)
-        mpq_attempts_increment(consumer, item->seq);
+    item->attempts = (uint32_t)mpq_min64(entry->attempts + 1u, UINT16_MAX);
     mpq_count_in_flight(consumer, 1, entry->extent);
     mpq_counter_add(control->delivered_items, 1);
     if (MPQ_UNLIKELY(item->attempts > 1))
         mpq_counter_add(control->redelivered_items, 1);
-    if (MPQ_UNLIKELY(consumer->timers != NULL))
+    if (mpq_has_leases(consumer))
         mpq_lease_begin(consumer, entry);
-    if (MPQ_UNLIKELY(entry->due == MPQ_DUE_PENDING)) {
-        mpq_delay_mark_due(consumer, entry);
-        mpq_settle_commit(consumer);
-    }
-    mpq_store(control->read_seq, consumer->read_seq);
-    mpq_store(control->read_position, consumer->read_position);
+    entry->uncounted = true;
+    if (!consumer->supervised)
+        mpq_attempts_increment(consumer, entry);
+    else if (entry->seq == consumer->isolation.seq)
+        consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */
+    mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
 }
 
 /* Reads an item that is ready for redelivery. */
-static mpq_status read_ready(struct mpq_consumer *consumer, uint64_t seq,
+static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              struct mpq_scan_result *out, struct mpq_error *error)
 {
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     mpq_status status = mpq_entry_read_frame(consumer, entry, out, error);
     if (status != MPQ_CORRUPT)
         return status;
     if (consumer->peeking)
         return mpq_fail_peek_corrupt(consumer->queue, error);
-    mpq_ready_remove(consumer, seq);
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
 static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
-    if (consumer->ready_count != 0) {
-        /* Find the lowest ready item in the range. Search the entry table, because the ready heap
-         * cannot be traversed in seq order. */
-        const uint64_t lowest = consumer->ready[0];
-        const uint64_t end =
-            mpq_min64(mpq_min64(range->end, consumer->read_seq), lowest + consumer->entry_mask + 1);
-        for (uint64_t seq = mpq_max64(range->first, lowest); seq < end; seq++) {
-            const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-            if (entry->seq == seq && entry->state == MPQ_ENTRY_READY)
-                return read_ready(consumer, seq, out, error);
-        }
+    if (consumer->ready.count != 0) {
+        /* Search the entries, because the heap cannot be traversed in seq order. */
+        const uint64_t first = mpq_max64(range->first, mpq_heap_min(&consumer->ready));
+        for (struct mpq_entry *entry = mpq_entry_next(consumer, first, true);
+             entry != NULL && entry->seq < range->end;
+             entry = mpq_entry_next(consumer, entry->seq + 1, true))
+            if (entry->state == MPQ_ENTRY_READY)
+                return read_ready(consumer, entry, out, error);
     }
     const mpq_status status = mpq_scan_next(consumer, out, error);
     return status == MPQ_OK && out->frame.header.seq >= range->end ? MPQ_EMPTY : status;
@@ -92,66 +85,82 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer,
 {
     if (range != NULL)
         return next_in_range(consumer, range, out, error);
-    return MPQ_UNLIKELY(consumer->ready_count != 0)
-               ? read_ready(consumer, consumer->ready[0], out, error)
+    return MPQ_UNLIKELY(consumer->ready.count != 0)
+               ? read_ready(consumer, mpq_heap_top(&consumer->ready), out, error)
                : mpq_scan_next(consumer, out, error);
+}
+
+/* Returns the entry of a ready item, and creates it if the item comes from the scan. Returns NULL
+ * if out of memory. */
+static struct mpq_entry *ready_entry(struct mpq_consumer *consumer,
+                                     const struct mpq_scan_result *out)
+{
+    const uint64_t seq = out->frame.header.seq;
+    if (seq < consumer->read_seq)
+        return mpq_entry_of(consumer, seq);
+    if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
+        return NULL;
+    struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
+    mpq_heap_set(&consumer->ready, entry, seq);
+    mpq_scan_publish(consumer);
+    return entry;
 }
 
 mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_scan_result out;
-    mpq_status status = mpq_scan_next(consumer, &out, error);
-    if (status != MPQ_OK)
-        return status;
-    const uint64_t seq = out.frame.header.seq;
-    if (!mpq_ready_push(consumer, seq))
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-    mpq_entry_append(consumer, seq, consumer->read_position, out.frame.extent,
-                     out.frame.header.flags, MPQ_ENTRY_READY);
-    return MPQ_OK;
+    const mpq_status status = mpq_scan_next(consumer, &out, error);
+    return status == MPQ_OK && ready_entry(consumer, &out) == NULL
+               ? mpq_fail_memory(consumer, error)
+               : status;
 }
 
-/* Advances *out to the first item that has been delivered fewer than max_attempts times. Items that
- * have reached max_attempts are scheduled to be moved to the dead-letter queue. Returns MPQ_AGAIN
- * if the caller should perform those moves first. */
+/* Like next_candidate(), but applies max_attempts. An item that has reached the limit is scheduled
+ * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
+ * MPQ_AGAIN if the caller should perform those moves before it continues. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
                                           const struct mpq_range *range,
                                           struct mpq_scan_result *out, struct mpq_error *error)
 {
-    const uint32_t maximum = mpq_load(consumer->queue->control->max_attempts);
-    while (mpq_attempts_total(consumer, out->segment, out->offset, &out->frame.header) >= maximum) {
-        const uint64_t seq = out->frame.header.seq;
-        if (seq < consumer->read_seq)
-            mpq_ready_remove(consumer, seq);
-        else
-            mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
-                             out->frame.header.flags, MPQ_ENTRY_READY);
-        if (!mpq_dead_letter_schedule(consumer, seq)) {
-            (void)mpq_ready_push(consumer, seq);
-            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-        }
-        if (mpq_dead_letter_due(consumer))
-            return MPQ_AGAIN;
+    struct mpq_isolation *isolation = &consumer->isolation;
+    isolation->held_back = mpq_isolation_blocks(consumer);
+    if (isolation->held_back)
+        return MPQ_EMPTY;
+    isolation->waiting = false;
+    for (;;) {
         mpq_status status = next_candidate(consumer, range, out, error);
-        if (status != MPQ_OK)
+        if (status != MPQ_OK || !mpq_attempts_exhausted(consumer->queue, out->attempts) ||
+            (consumer->peeking && !out->confirmed))
             return status;
+        struct mpq_entry *entry = ready_entry(consumer, out);
+        if (entry == NULL)
+            return mpq_fail_memory(consumer, error);
+        if (!entry->confirmed) {
+            status = mpq_isolate(consumer, entry, error);
+            isolation->held_back = status == MPQ_EMPTY;
+            if (status != MPQ_AGAIN)
+                return status;
+        } else if (!mpq_dead_letter_schedule(consumer, entry)) {
+            return mpq_fail_memory(consumer, error);
+        } else if (mpq_dead_letter_due(consumer)) {
+            return MPQ_AGAIN;
+        }
     }
-    return MPQ_OK;
 }
 
-/* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or relocated
+/* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
  * first, which the caller does by calling mpq_reserve_wait(). */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
                                     struct mpq_scan_result *out, struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_letter_due(consumer) || mpq_relocate_due(consumer))
+    if (mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer))
         return MPQ_AGAIN;
-    mpq_status status = next_candidate(consumer, range, out, error);
-    if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0) || status != MPQ_OK)
-        return status;
+    if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0 &&
+                   consumer->isolation.until_ns == 0))
+        return next_candidate(consumer, range, out, error);
     return next_with_attempts_left(consumer, range, out, error);
 }
 
@@ -159,7 +168,7 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
  * if that fails, or if an earlier call saved an error for this call to report. */
 static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    if (mpq_has_deadlines(consumer) && mpq_process_deadlines(consumer, error) != MPQ_OK)
+    if (mpq_process_deadlines(consumer, error) != MPQ_OK)
         return true;
     if (!consumer->has_pending_error)
         return false;
@@ -170,7 +179,8 @@ static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *
 
 static inline bool check_pending(struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    return MPQ_UNLIKELY(mpq_has_deadlines(consumer) || consumer->has_pending_error) &&
+    return MPQ_UNLIKELY(mpq_has_leases(consumer) || consumer->delays.count != 0 ||
+                        consumer->has_pending_error) &&
            check_pending_slow(consumer, error);
 }
 
@@ -178,12 +188,14 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
                         struct mpq_item *item)
 {
     const uint64_t seq = out->frame.header.seq;
-    if (MPQ_UNLIKELY(seq < consumer->read_seq))
-        mpq_ready_remove(consumer, seq);
-    else
-        mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
-                         out->frame.header.flags, MPQ_ENTRY_IN_FLIGHT);
-    deliver(consumer, mpq_entry_of(consumer, seq), item);
+    struct mpq_entry *entry;
+    if (MPQ_UNLIKELY(seq < consumer->read_seq)) {
+        entry = mpq_entry_of(consumer, seq);
+        mpq_heap_remove(&consumer->ready, entry);
+    } else {
+        entry = mpq_window_append(consumer, out, MPQ_ENTRY_IN_FLIGHT);
+    }
+    deliver(consumer, entry, item);
 }
 
 /* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item is ready, or if
@@ -214,27 +226,23 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_erro
             return status;
         if (consumer->notify_started)
             mpq_notify_arm(consumer);
-        return mpq_relocate_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
-                                                                                : MPQ_EMPTY;
+        return mpq_compaction_due(consumer) || mpq_head_orphaned(consumer, false) ? MPQ_AGAIN
+                                                                                  : MPQ_EMPTY;
     }
     return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,
                     mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"
                                                                    : "this handle was shut down");
 }
 
-static void find_obstacle(const struct mpq_consumer *consumer, struct mpq_range *range)
+/* Returns true if more items in the range will become ready shortly. */
+static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
     const bool unflushed = consumer->read_position >= consumer->limit &&
                            consumer->read_position < mpq_tail_position(queue->control) &&
                            mpq_load(queue->control->poison_errno) == 0;
-    range->obstacle = MPQ_OBSTACLE_NONE;
-    if (consumer->read_seq >= range->end)
-        return;
-    if (consumer->blocked_on_window)
-        range->obstacle = MPQ_OBSTACLE_WINDOW;
-    else if (consumer->blocked_on_claim || unflushed)
-        range->obstacle = MPQ_OBSTACLE_PUT;
+    return consumer->isolation.held_back ||
+           (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
 }
 
 static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_range *range,
@@ -249,7 +257,7 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
                 ? MPQ_TOO_LARGE
                 : reserve_one(consumer, range, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL)
-        find_obstacle(consumer, range);
+        range->incomplete = is_incomplete(consumer, range);
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
@@ -335,12 +343,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
     const struct mpq_frame *header = &out.frame.header;
-    struct mpq_item item = {
-        .seq = header->seq,
-        .ext = out.segment->base + out.offset + MPQ_FRAME_HEADER,
-        .ext_length = header->ext_length,
-    };
-    const uint8_t *body = item.ext + header->ext_length;
+    const uint8_t *body = out.segment->base + out.offset + MPQ_FRAME_HEADER + header->ext_length;
     if (header->length != run->length)
         return mpq_fail(error, MPQ_INVALID, "%s: the next item, seq %llu, has %u bytes, not %u",
                         consumer->queue->path, (unsigned long long)header->seq, header->length,
@@ -355,8 +358,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
                header->seq != run->seq + run->count) {
         return MPQ_INVALID;
     }
-    if (MPQ_UNLIKELY(item.ext_length != 0))
-        mpq_item_read_origin(&item);
+    struct mpq_item item;
     take(consumer, &out, &item);
     if (run->count++ == 0)
         run->token = item.token;
@@ -418,7 +420,6 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
         mpq_item_from_frame(consumer, &out, NULL, item);
-        item->attempts += mpq_attempts_of(consumer->queue, item->seq);
     } else if (status == MPQ_EMPTY) {
         status = empty_or_sealed(consumer, error);
     }
@@ -440,19 +441,19 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
     struct mpq_scan_result out;
     if (check_pending(consumer, error)) {
         status = error->status;
-    } else if (consumer->ready_count != 0) {
-        *seq = mpq_ready_pop(consumer);
-        mpq_settle(consumer, *seq, mpq_entry_of(consumer, *seq)->extent, MPQ_SETTLE_SKIP);
+    } else if (consumer->ready.count != 0) {
+        const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
+        *seq = entry->seq;
+        mpq_settle(consumer, *seq, entry->extent, MPQ_SETTLE_SKIP);
         mpq_settle_commit(consumer);
     } else {
         status = mpq_scan_next(consumer, &out, error);
         if (status == MPQ_OK) {
             *seq = out.frame.header.seq;
-            mpq_entry_append(consumer, *seq, consumer->read_position, out.frame.extent,
-                             out.frame.header.flags, MPQ_ENTRY_SETTLED);
+            (void)mpq_window_append(consumer, &out, MPQ_ENTRY_READY);
             mpq_settle(consumer, *seq, out.frame.extent, MPQ_SETTLE_SKIP);
             mpq_settle_commit(consumer);
-            mpq_store(consumer->queue->control->read_seq, consumer->read_seq);
+            mpq_scan_publish(consumer);
         } else if (status == MPQ_EMPTY) {
             status = empty_or_sealed(consumer, error);
         }

@@ -14,11 +14,12 @@
 #include "shm/handle.h"
 #include "log/frame.h"
 #include "log/segment.h"
-#include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
+#include "ack/timer.h"
+#include "ack/window.h"
 #include "retry/dead_letter.h"
-#include "retry/delay.h"
+#include "retry/lease.h"
 #include "consumer/scan.h"
 
 /* How far ahead of the current frame to prefetch. Without prefetching, new frames are slow to read
@@ -34,16 +35,20 @@ struct wanted {
     struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
 };
 
-/* Returns true if the fast path can be used. The consumer must have no redeliveries, errors or dead
- * letters pending, must use no leases or delays, and must not be shut down. Its last scan must not
- * have stopped at an unpublished frame or a full ack window, and it must not be in a series of
- * waits that made no progress. */
+/* Returns true if the fast path can be used. The consumer must have no redeliveries, errors, dead
+ * letters or leases pending, and must not be shut down. No item may be on its last attempt, which
+ * needs confirmation (see ack/attempts.c). The last scan must not have stopped at an unpublished
+ * frame, and the consumer must not be in a series of waits that made no progress. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
-    return (consumer->ready_count | consumer->idle_waits) == 0 && !consumer->has_pending_error &&
-           !consumer->blocked_on_claim && !consumer->blocked_on_window &&
-           !mpq_has_deadlines(consumer) && !mpq_dead_letter_due(consumer) &&
-           mpq_load(consumer->queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE;
+    const struct mpq_queue *queue = consumer->queue;
+    return (consumer->ready.count | consumer->idle_waits | consumer->alone) == 0 &&
+           !consumer->has_pending_error && !consumer->blocked_on_claim &&
+           !mpq_has_leases(consumer) && !mpq_dead_letter_due(consumer) &&
+           mpq_load(queue->control->max_attempts) != 1 &&
+           mpq_load(queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE &&
+           (MPQ_LIKELY(consumer->delays.count == 0) ||
+            mpq_heap_min(&consumer->delays) > mpq_now(consumer));
 }
 
 /* Returns the offset in the current segment up to which the consumer may read. Returns 0 if the
@@ -66,14 +71,15 @@ static MPQ_INLINE uint64_t visible_end(struct mpq_consumer *consumer)
 /* Returns how many of the next `count` sequence numbers are inside the ack window. */
 static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
 {
-    const uint64_t end = ((consumer->record.floor >> 5) + consumer->queue->window_words) << 5;
+    const uint64_t end = ((consumer->record.window_start >> 5) + consumer->queue->window_words)
+                         << 5;
     return consumer->read_seq < end ? (uint32_t)mpq_min64(count, end - consumer->read_seq) : 0;
 }
 
 /* Returns true if no previous consumer received or settled the item. */
 static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
-    return !mpq_is_acked(queue, seq) && mpq_attempts_of(queue, seq) == 0;
+    return !mpq_is_acked(queue, seq) && (uint16_t)mpq_attempts_word(queue, seq) == 0;
 }
 
 static MPQ_INLINE uint32_t read_items(struct mpq_consumer *consumer, const struct wanted *wanted,
@@ -140,16 +146,16 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
     uint64_t seq = consumer->read_seq, position = from;
     uint32_t token = consumer->next_token;
     const bool uncounted = consumer->supervised;
-    mpq_entry_link(consumer, seq, position);
+    mpq_window_extend(consumer, seq, position);
     for (uint32_t i = 0; i < count; i++, seq++) {
-        struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+        struct mpq_entry *entry = mpq_window_entry(consumer, seq);
         const uint32_t extent = (uint32_t)MPQ_FRAME_EXTENT(0, items[i].length);
         *entry = (struct mpq_entry){
             .seq = seq,
             .position = position,
-            .next = i + 1 < count ? seq + 1 : 0,
             .extent = extent,
             .token = ++token,
+            .attempts = !uncounted,
             .state = MPQ_ENTRY_IN_FLIGHT,
             .uncounted = uncounted,
         };
@@ -159,7 +165,6 @@ static MPQ_INLINE void record_deliveries(struct mpq_consumer *consumer, struct m
         position += extent >> 5;
     }
     consumer->next_token = token;
-    consumer->last_scanned = seq - 1;
     consumer->read_seq = seq;
     consumer->read_position = position;
     mpq_count_in_flight(consumer, count, (int64_t)((position - from) << 5));

@@ -21,8 +21,8 @@
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "retry/dead_letter.h"
-#include "retry/delay.h"
-#include "retry/relocate.h"
+#include "retry/compaction.h"
+#include "retry/isolation.h"
 #include "consumer/scan.h"
 
 /* The number of times that the consumer polls for new items before it sleeps. The number is small
@@ -34,16 +34,16 @@
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
 
-static bool progress_possible(struct mpq_consumer *consumer, bool *pending)
+bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 {
-    struct mpq_queue *queue = consumer->queue;
-    *pending = mpq_tail_read(queue->control).position > consumer->read_position;
-    if (consumer->ready_count != 0 || consumer->has_pending_error || mpq_deadline_due(consumer) ||
-        mpq_dead_letter_due(consumer) || mpq_relocate_due(consumer) ||
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (consumer->has_pending_error || mpq_deadline_due(consumer) ||
+        mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer) ||
         mpq_drained(consumer)) /* The queue may have been sealed since the last reserve. */
         return true;
-    return mpq_visible_limit(queue) > consumer->read_position && !consumer->blocked_on_claim &&
-           !consumer->blocked_on_window;
+    const bool readable = mpq_visible_limit(consumer->queue) > consumer->read_position &&
+                          (rescan || !consumer->blocked_on_claim);
+    return (readable || consumer->ready.count != 0) && !mpq_isolation_blocks(consumer);
 }
 
 /* Returns true if a reserve could make progress or the consumer is closing, in which case the
@@ -54,7 +54,9 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
 {
     mpq_mutex_lock(&consumer->mutex);
     /* SYNC wait: `closing` is set before mpq_notify_stop() wakes this thread. */
-    bool ready = atomic_load(&consumer->closing) != 0 || progress_possible(consumer, pending);
+    bool ready = atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
+    *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
+               !consumer->isolation.held_back;
     *waits = consumer->idle_waits;
     *interval_ns = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));
     mpq_mutex_unlock(&consumer->mutex);
@@ -214,7 +216,7 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
         return status;
-    if (!mpq_dead_letter_run(consumer) && !mpq_relocate_run(consumer))
+    if (!mpq_dead_letter_run(consumer) && !mpq_compaction_run(consumer))
         status = wait_once(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;

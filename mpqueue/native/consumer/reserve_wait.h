@@ -9,4 +9,9 @@
  * would need to map one to examine the frame. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
+/* Returns true if a reserve could return an item or an error, or has moves to perform. If `rescan`
+ * is true, an unpublished frame at which the scan stopped counts as work. The caller holds
+ * consumer->mutex. */
+bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
+
 #endif

@@ -14,15 +14,17 @@
 #include "shm/member.h"
 #include "log/flush.h"
 #include "log/frame.h"
+#include "log/mark.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
 #include "producer/dedup.h"
 #include "ack/ack.h"
+#include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
-#include "retry/delay.h"
+#include "ack/window.h"
 
 uint64_t mpq_visible_limit(const struct mpq_queue *queue)
 {
@@ -46,8 +48,7 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     if ((out->frame.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
         (void)mpq_mark_claim_as_gap(consumer->queue, out->segment, out->offset, &out->frame);
     bool already_settled = mpq_is_acked(consumer->queue, seq);
-    mpq_entry_append(consumer, seq, consumer->read_position, out->frame.extent,
-                     out->frame.header.flags, MPQ_ENTRY_SETTLED);
+    (void)mpq_window_append(consumer, out, MPQ_ENTRY_SETTLED);
     if (!already_settled) {
         if (consumer->queue->dedup != NULL)
             mpq_dedup_invalidate(consumer->queue, seq);
@@ -56,35 +57,67 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     return STEP_CONTINUE;
 }
 
-/* Handles a frame that has a due time. Returns STEP_ITEM if the item is due. Otherwise starts a
- * timer for the item and lets the scan continue with the next frame. */
+/* Handles a frame that may have a due time. Returns STEP_ITEM if the item is due. Otherwise delays
+ * the item and lets the scan continue with the next frame. */
 static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                               struct mpq_error *error)
 {
-    const struct mpq_frame *header = &out->frame.header;
-    const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
-    const uint64_t left =
-        mpq_delay_remaining(consumer->queue, ext, header->ext_length, header->enqueued_at);
-    /* Items with the same due time share one deadline. Otherwise the due time could pass between
-     * the scans of two such items. The second would then be delivered at once, while the first was
-     * still waiting for its timer. */
-    const uint64_t due = mpq_due_time(ext, header->ext_length);
-    const struct mpq_entry *previous = mpq_entry_of(consumer, consumer->last_delayed_seq);
-    const bool same_deadline =
-        due == consumer->last_delayed_due && previous->seq == consumer->last_delayed_seq &&
-        previous->state == MPQ_ENTRY_DELAYED && previous->due == MPQ_DUE_PENDING;
-    if (left == 0 && !same_deadline)
+    const uint64_t deadline =
+        mpq_delay_deadline(consumer, out->segment, out->offset, &out->frame.header);
+    if (deadline == 0)
         return STEP_ITEM;
-    if (!mpq_timers_init(consumer))
-        return stop(out, mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path));
-    mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent,
-                     header->flags, MPQ_ENTRY_DELAYED);
-    mpq_delay_begin(consumer, mpq_entry_of(consumer, header->seq), left);
-    if (same_deadline)
-        mpq_timer_align(consumer, mpq_entry_of(consumer, header->seq), previous);
-    consumer->last_delayed_seq = header->seq;
-    consumer->last_delayed_due = due;
+    if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
+        return stop(out, mpq_fail_memory(consumer, error));
+    mpq_delay_begin(consumer, mpq_window_append(consumer, out, MPQ_ENTRY_READY), deadline);
+    mpq_scan_publish(consumer);
+    mpq_settle_commit(consumer);
     return STEP_CONTINUE;
+}
+
+/* Takes responsibility for the mark of the frame at the read position. Within the ack window, the
+ * window decides whether an item is settled. A crash can leave a mark that disagrees, so the mark
+ * is corrected before the window start passes it. */
+static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
+                             struct mpq_error *error)
+{
+    const uint64_t position = consumer->read_position;
+    struct mpq_held_segment *segment =
+        mpq_held_segment_add(consumer, MPQ_POSITION_GEN(position), out->frame.header.seq, error);
+    if (segment == NULL)
+        return error->status;
+    mpq_held_dirty(consumer, segment, position);
+    if (acked)
+        mpq_held_write_settled(consumer, position);
+    else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_SETTLED)
+        mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
+    out->marked = true;
+    return MPQ_OK;
+}
+
+static enum step step_published(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                                struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const struct mpq_frame *header = &out->frame.header;
+    const bool acked = mpq_is_acked(queue, header->seq);
+    if (MPQ_UNLIKELY(MPQ_STATE_CODE(header->state) != MPQ_READY) &&
+        mpq_mark_code(header->state) != 0 && adopt_mark(consumer, out, acked, error) != MPQ_OK)
+        return stop(out, error->status);
+    if (acked) {
+        (void)mpq_window_append(consumer, out, MPQ_ENTRY_SETTLED);
+        return STEP_CONTINUE;
+    }
+    if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header))) {
+        mpq_attempts_read(queue, out);
+        return MPQ_UNLIKELY(out->marked || (header->flags & MPQ_FLAG_DELAYED) != 0)
+                   ? step_delayed(consumer, out, error)
+                   : STEP_ITEM;
+    }
+    if (consumer->peeking)
+        return stop(out, mpq_fail_peek_corrupt(queue, error));
+    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->frame.extent);
+    struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_LOST);
+    return stop(out, mpq_entry_record_loss(consumer, entry, error));
 }
 
 static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_result *out,
@@ -96,8 +129,10 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
         consumer->read_position += out->frame.extent >> 5;
         return STEP_CONTINUE;
     }
-    if (mpq_window_blocks(consumer, header->seq))
-        return stop(out, MPQ_EMPTY);
+    if (MPQ_UNLIKELY(mpq_window_make_room(consumer, header->seq, error) != MPQ_OK))
+        return stop(out, error->status);
+    out->attempts = 0;
+    out->confirmed = out->marked = false;
     if (out->frame.code == MPQ_GAP)
         return settle_gap(consumer, out);
     if (out->frame.code == MPQ_CLAIMED) {
@@ -113,19 +148,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
             return STEP_CONTINUE;
         return settle_gap(consumer, out);
     }
-    if (mpq_is_acked(queue, header->seq)) {
-        mpq_entry_append(consumer, header->seq, consumer->read_position, out->frame.extent, 0,
-                         MPQ_ENTRY_SETTLED);
-        return STEP_CONTINUE;
-    }
-    const bool is_delayed = (header->flags & MPQ_FLAG_DELAYED) != 0;
-    if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header)))
-        return MPQ_UNLIKELY(is_delayed) ? step_delayed(consumer, out, error) : STEP_ITEM;
-    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->frame.extent);
-    mpq_status status = mpq_record_loss(consumer, header->seq, consumer->read_position,
-                                        consumer->read_position + (out->frame.extent >> 5),
-                                        header->seq + 1, !is_delayed, error);
-    return status == MPQ_OK ? STEP_CONTINUE : stop(out, status);
+    return step_published(consumer, out, error);
 }
 
 #define READ_AHEAD (256u * 1024u)
@@ -195,9 +218,8 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
-    const bool waited =
-        consumer->blocked_on_claim || consumer->blocked_on_window || consumer->idle_waits != 0;
-    consumer->blocked_on_claim = consumer->blocked_on_window = false;
+    const bool waited = consumer->blocked_on_claim || consumer->idle_waits != 0;
+    consumer->blocked_on_claim = false;
     enum step next;
     do {
         next = step(consumer, out, error);
@@ -206,22 +228,20 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         /* Prefetch the frame after next. It may still be in the cache of its producer's CPU, from
          * where it is slow to read. */
         mpq_prefetch_frame(out->segment->base + out->offset + 2 * out->frame.extent);
-        if (MPQ_UNLIKELY(waited)) {
+        if (MPQ_UNLIKELY(waited))
             mpq_store(control->blocked_on_claim, 0);
-            mpq_store(control->blocked_on_window, 0);
-        }
         return MPQ_OK;
     }
-    if (!consumer->peeking && consumer->record.floor == consumer->read_seq &&
-        consumer->record.floor_position < consumer->read_position) {
-        /* All scanned items are settled, so move the floor past padding and empty segments. */
-        consumer->record.floor_position = consumer->read_position;
+    if (!consumer->peeking && consumer->record.window_start == consumer->read_seq &&
+        consumer->record.window_position < consumer->read_position) {
+        /* All scanned items are settled, so move the window start past padding and empty segments.
+         */
+        consumer->record.window_position = consumer->read_position;
         consumer->record_changed = true;
     }
     mpq_settle_commit(consumer);
     if (!consumer->blocked_on_claim && consumer->claimed_at != consumer->read_position &&
         mpq_load(control->blocked_on_claim) != 0)
         mpq_store(control->blocked_on_claim, 0);
-    mpq_store(control->blocked_on_window, consumer->blocked_on_window ? 1 : 0);
     return out->status;
 }

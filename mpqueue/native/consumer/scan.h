@@ -13,6 +13,13 @@ uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
+/* Shows the read position to other processes. */
+static inline void mpq_scan_publish(const struct mpq_consumer *consumer)
+{
+    mpq_store(consumer->queue->control->read_seq, consumer->read_seq);
+    mpq_store(consumer->queue->control->read_position, consumer->read_position);
+}
+
 /* Prefetches the segment's pages from `offset` on, but not beyond mpq_visible_limit(). */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 

@@ -1,4 +1,4 @@
-/* layout.h - The layout of all data that mpqueue stores or shares (format version 1).
+/* layout.h - The layout of all data that mpqueue stores or shares (format version 2).
  *
  * Changing a structure or constant here changes the file format. Integers are little endian.
  *
@@ -21,7 +21,10 @@
  *   gap          A claimed frame that was abandoned because its producer died or failed.
  *   roll         The move of the tail into the next segment.
  *   settled      Never to be delivered again: acked, skipped, lost or a gap.
- *   ack floor    The lowest sequence number that is not settled.
+ *   ack window   The bitmap that records which of the most recently read items are settled.
+ *   window start The first sequence number in the ack window. Items below it are settled or held.
+ *   held         Not settled, although the window start has passed it.
+ *   mark         A frame's state word when it records whether the item is held or settled.
  *   watermark    The position below which all frames are complete and flushed.
  *   member       An open handle of the queue in some process.
  *   incarnation  The number that identifies a member.
@@ -36,7 +39,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#define MPQ_FORMAT_VERSION 1u
+#define MPQ_FORMAT_VERSION 2u
 #define MPQ_PAGE 4096u /* the format's block size, independent of the host's page size */
 
 #define MPQ_META_MAGIC 0x3154454D2D51504DULL /* "MPQ-MET1" */
@@ -62,6 +65,18 @@
 #define MPQ_READY 0x33u
 #define MPQ_GAP 0x55u
 #define MPQ_PAD 0x66u
+/* The marks. A frame with a mark is published, like one in state MPQ_READY. The rest of the state
+ * word depends on the code:
+ *   DELAYED  The producer's incarnation. The item is held, and its extension has the due time.
+ *   HELD     4 check bits, 16 bits of attempts, and 36 bits for the due time of a retry.
+ *   SETTLED  4 check bits and a 52-bit release number. The mark takes effect when `releases` in the
+ *            consumer record or the cursor reaches that number. Until then, the item is held. */
+#define MPQ_MARK_DELAYED 0x3Cu
+#define MPQ_MARK_HELD 0x5Au
+#define MPQ_MARK_SETTLED 0x69u
+/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
+ * mean that there is no due time. Any value except 0 means that the last attempt is confirmed. */
+#define MPQ_MARK_DUE_SHIFT 26
 
 #define MPQ_STATE(inc, code) (((uint64_t)(inc) << 8) | (uint64_t)(code))
 #define MPQ_STATE_CODE(state) ((unsigned)((state) & 0xFFu))
@@ -164,7 +179,10 @@ struct mpq_roll {
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
-    uint64_t reserved[7];
+    /* 1 once the segment has left the ring because it contains held items. Later segments may have
+     * been reclaimed since. Recovery needs this only if the cursor file is lost. */
+    uint64_t detached;
+    uint64_t reserved[6];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
     uint64_t hash;
 };
@@ -208,7 +226,7 @@ struct mpq_options { /* a value of 0 disables an optional setting */
     uint32_t max_segments; /* >= 4, <= MPQ_RING / 2 */
     uint32_t keep_segments;
     uint32_t interval_items;
-    uint32_t ack_window; /* items, multiple of 64, 64 .. 2^22 */
+    uint32_t window_items; /* size of the ack window, a multiple of 64 from 64 to 2^22 */
     uint32_t max_members; /* 1 .. 65536 */
     uint32_t durability; /* MPQ_DURABILITY_* */
     uint32_t max_attempts;
@@ -296,11 +314,11 @@ _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BY
 /* ---- cursor ---------------------------------------------------------------------------------- */
 
 #define MPQ_CURSOR_HEADER 512u
-/* The maximum number of items whose attempt counts a cursor slot stores. If there are more items,
- * those with the highest counts are stored. */
+/* In format 1, the ack bitmap is followed by up to this many attempt counts. */
 #define MPQ_CURSOR_ATTEMPTS 224u
 
-/* A slot contains the header, the ack bitmap and the attempt counts, rounded up to whole pages. */
+/* The distance between the two slots. Only the header and the used part of the ack bitmap are
+ * written. */
 #define MPQ_CURSOR_SLOT_BYTES(window)                                                              \
     (((uint64_t)MPQ_CURSOR_HEADER + (uint64_t)(window) / 8 +                                       \
       MPQ_CURSOR_ATTEMPTS * sizeof(struct mpq_cursor_attempt) + MPQ_PAGE - 1) &                    \
@@ -327,11 +345,12 @@ _Static_assert(sizeof(struct mpq_totals) == 64, "totals are 8 words");
 struct mpq_cursor_slot {
     uint64_t magic;
     uint32_t version;
-    uint32_t slot_bytes;
+    uint32_t slot_bytes; /* size of the header and the ack bitmap, which `hash` covers */
     uint64_t number; /* incremented by every write */
     uint8_t uuid[16];
-    uint64_t floor; /* the ack floor */
-    uint64_t floor_position; /* position of the frame at the ack floor, or the end of the data */
+    uint64_t window_start;
+    uint64_t
+        window_position; /* position of the frame at the window start, or the end of the data */
     uint64_t next_seq; /* high-water mark of the sequence numbers issued */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;
@@ -341,9 +360,10 @@ struct mpq_cursor_slot {
     uint64_t redelivered_items;
     uint64_t nacked_items;
     uint64_t loss_events;
-    uint32_t attempts_count;
-    /* The number of items that the ack bitmap covers. Bit 0 represents the ack floor rounded down
-     * to a multiple of 32, and each further bit represents the next sequence number. */
+    uint32_t attempts_count; /* used only in format 1 */
+    /* The number of items that the ack bitmap covers. Bit 0 represents the window start rounded
+     * down to a multiple of 32, and each further bit represents the next sequence number. No item
+     * beyond the bitmap is settled. */
     uint32_t window;
     uint64_t claimed_items; /* lifetime count; subtract totals.settled_items for the backlog */
     uint64_t claimed_bytes;
@@ -355,7 +375,9 @@ struct mpq_cursor_slot {
     uint64_t expired_leases;
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
     uint64_t moved_items; /* items acked because they were copied to the tail */
-    uint64_t reserved[29];
+    uint64_t held_items;
+    uint64_t releases; /* lifetime count of MPQ_MARK_SETTLED marks */
+    uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
 _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor header is 512 bytes");
@@ -429,20 +451,19 @@ struct mpq_tail { /* written under the header lock and read without it; see shm/
     _Atomic uint64_t next_seq;
     _Atomic uint64_t items; /* lifetime count of claimed items */
     _Atomic uint64_t bytes;
-    _Atomic uint64_t scheduled; /* lifetime count of claimed items with MPQ_FLAG_DELAYED */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
 
 struct mpq_consumer_record { /* written by the consumer process under its mutex */
-    _Atomic uint64_t floor;
-    _Atomic uint64_t floor_position;
+    _Atomic uint64_t window_start;
+    _Atomic uint64_t window_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
     /* The new value of that ack window word. A new consumer stores it again, in case the previous
      * consumer died before updating the word. */
     _Atomic uint64_t word_value;
-    _Atomic uint64_t scheduled; /* lifetime count of settled items with MPQ_FLAG_DELAYED */
-    _Atomic uint64_t due; /* unsettled delayed items that the consumer knows to be due */
-    _Atomic uint64_t reserved;
+    _Atomic uint64_t held_items;
+    _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
+    _Atomic uint64_t releases; /* lifetime count of MPQ_MARK_SETTLED marks */
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
@@ -456,12 +477,12 @@ struct mpq_window_word {
     _Atomic uint64_t complement;
 };
 
-/* The attempts table has one word per item, at index seq modulo ack_window. The low 16 bits count
- * deliveries. The next 47 bits are a tag that holds the low bits of the item's sequence number. If
- * the tag belongs to another item, the count is taken to be 0. The top bit means that the item is
- * delayed in place: it was not copied to the tail, so its due time is only in the consumer's
- * memory, not in the frame. */
-#define MPQ_ATTEMPTS_DELAYED (1ULL << 63)
+/* The attempts table has one word per item in the ack window, at index seq modulo window_items. It
+ * applies to items without a mark. The low 16 bits count deliveries. The next 47 bits are a tag
+ * that holds the low bits of the item's sequence number. If the tag belongs to another item, the
+ * count is taken to be 0. The top bit means that the last attempt is confirmed (see
+ * ack/attempts.c). */
+#define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
 /* The number of buckets in the histogram of flush durations. The upper bound of the first bucket is
@@ -510,7 +531,7 @@ struct mpq_control {
     char boot_id[40];
     uint64_t hash_seed;
     uint64_t segment_size;
-    uint32_t ack_window;
+    uint32_t window_items;
     uint32_t max_members;
     uint64_t members_offset;
     uint64_t ring_offset;
@@ -537,7 +558,8 @@ struct mpq_control {
     _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
     _Atomic uint64_t seq_mark; /* copy of meta's seq_mark; puts use only numbers below it */
     _Atomic uint64_t config_number; /* incremented whenever the options change */
-    _Atomic uint64_t oldest_generation; /* oldest segment in use; only reclamation advances it */
+    /* The oldest segment in the ring. Only reclamation advances it. */
+    _Atomic uint64_t oldest_generation;
     _Atomic uint64_t epoch_first_seq; /* first sequence number of this epoch */
     _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
     /* Set if some member has no semaphore and waits for the header lock on a futex. */
@@ -546,8 +568,10 @@ struct mpq_control {
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
     /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
-     * limit on segments, and receives the delayed items that are moved to the tail. */
+     * limit on segments, and receives the items that the consumer moves to the tail. */
     _Atomic uint64_t spare_generation;
+    /* The number of segments below oldest_generation that remain because they have held items. */
+    _Atomic uint64_t held_segments;
     /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
     _Atomic uint64_t max_bytes;
@@ -568,6 +592,7 @@ struct mpq_control {
     /* The consumer's state and counters. */
     _Alignas(MPQ_LINE) _Atomic uint64_t consumer_select;
     _Atomic uint64_t consumer; /* incarnation of the latest consumer; 0 after a clean close */
+    _Atomic uint64_t consumer_opens; /* number of times that the consumer role was acquired */
     _Atomic uint64_t expired_leases; /* written only by the consumer */
     _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
     _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
@@ -579,19 +604,18 @@ struct mpq_control {
     _Atomic uint64_t reserved_items; /* gauge: items in flight */
     _Atomic uint64_t read_position; /* gauge: position at which the consumer's scan continues */
     _Atomic uint64_t read_seq; /* gauge: next sequence number that the consumer will scan */
-    _Atomic uint64_t oldest_enqueued_at; /* not used */
+    /* Gauge: the position of the first held item that is ready or in flight, or 0. */
+    _Atomic uint64_t active_held_position;
     /* Gauge: the incarnation of the producer whose unpublished frame the consumer is waiting for,
      * or 0. */
     _Atomic uint64_t blocked_on_claim;
-    _Atomic uint64_t blocked_on_window; /* gauge: 1 while the ack window is full */
-    _Atomic uint64_t cursor_floor; /* the ack floor in the older of the two cursor slots */
     _Atomic uint64_t cursor_writes;
     _Atomic uint64_t unreclaimed; /* gauge: files whose removal failed and will be retried */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
     _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
-    _Atomic uint64_t delayed_in_place; /* gauge: items marked with MPQ_ATTEMPTS_DELAYED */
+    _Atomic uint64_t delayed_items; /* gauge: delayed items below read_position */
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
     _Alignas(MPQ_LINE) _Atomic uint64_t flush_owner;
@@ -625,6 +649,8 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
+    /* No frame at or after this position has a due time. It changes with each delayed put. */
+    _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */
 };

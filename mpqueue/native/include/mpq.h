@@ -67,8 +67,6 @@ typedef enum mpq_status {
 #define MPQ_FULL_CAPACITY 1u
 #define MPQ_FULL_BYTES 2u
 #define MPQ_FULL_RING 3u
-#define MPQ_FULL_SCHEDULED 4u
-#define MPQ_FULL_PINNED 5u
 
 struct mpq_error {
     mpq_status status;
@@ -114,7 +112,6 @@ uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed)
 #define MPQ_GIVEN_MAX_SEGMENTS (1u << 9)
 #define MPQ_GIVEN_KEEP_SEGMENTS (1u << 10)
 #define MPQ_GIVEN_INTERVAL_ITEMS (1u << 11)
-#define MPQ_GIVEN_ACK_WINDOW (1u << 12)
 #define MPQ_GIVEN_MAX_MEMBERS (1u << 13)
 #define MPQ_GIVEN_DURABILITY (1u << 14)
 #define MPQ_GIVEN_MAX_ATTEMPTS (1u << 15)
@@ -178,7 +175,7 @@ MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
                                                 struct mpq_options *options,
                                                 struct mpq_error *error);
 /* Durably changes the given options for all processes. Returns MPQ_INVALID for options that are
- * fixed at creation: segment_size, ack_window, max_members, key_window, mode and codec. */
+ * fixed at creation: segment_size, max_members, key_window, mode and codec. */
 MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_options *options,
                                        const struct mpq_call *call, struct mpq_error *error);
@@ -383,9 +380,9 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
 /* Restricts a reserve to the seqs from `first` up to, but not including, `end`. */
 struct mpq_range {
     uint64_t first, end;
-    /* An output that accompanies MPQ_EMPTY. It tells whether an unfinished put or a full ack window
-     * keeps the consumer from reading up to `end`. */
-    enum { MPQ_OBSTACLE_NONE, MPQ_OBSTACLE_PUT, MPQ_OBSTACLE_WINDOW } obstacle;
+    /* An output that accompanies MPQ_EMPTY. It is set if more items in the range will become ready
+     * shortly, because a put is unfinished or an item is being retried in isolation. */
+    bool incomplete;
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
  * fits. range->first must be 0 or one more than the seq of a delivered item. A NULL range allows
@@ -420,12 +417,6 @@ struct mpq_run {
  * without reserving if the next item has a different length. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
-/* Nacks an item and delays it by the queue's backoff. Unlike mpq_nack_delayed, this writes no copy
- * of the item, so it is cheap enough to call from a finalizer or for a whole batch. The delay is
- * kept only in memory, so it ends when the consumer closes. `attempts` is the item's delivery
- * count, or 0 to look it up. */
-MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                   uint32_t attempts, struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
  * yet. mpq_ack_up_to does not ack prefetched items. */
 void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -471,7 +462,7 @@ MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
 /* Checks that the item's segment has not been reclaimed. Call this after copying or mapping the
  * item's data. If the result is false, the file may have been reused, so the data must be
  * discarded. The consumer must be open. */
-bool mpq_item_intact(const struct mpq_consumer *consumer, const struct mpq_item *item);
+bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item);
 /* Determines why mpq_item_intact returned false. MPQ_OK means that the item was settled normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
  * overwritten, so every further read would fail in the same way. */
@@ -482,9 +473,8 @@ MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
-/* Acks a delivery without waiting for the disk (see mpq_ack_needs_sync). A repeated ack succeeds
- * while the seq is in the ack window. Returns MPQ_STALE if the seq has left the window or the token
- * is stale. */
+/* Acks a delivery without waiting for the disk (see mpq_ack_needs_sync). Returns MPQ_STALE if the
+ * token is stale. A repeated ack succeeds for as long as the consumer remembers the delivery. */
 MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                struct mpq_error *error);
 /* Acks several deliveries. Deliveries with stale tokens are skipped and counted in *bad. If there
@@ -503,13 +493,16 @@ MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct m
 /* Makes the item ready again immediately, in its original position. */
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
-/* Nacks an item and delays its redelivery by `ns` nanoseconds. The item is moved to the tail with
- * its id, attempts and failure history. The move is as durable as a put. If the move fails, the
- * delay is kept only in memory and ends when the consumer closes. No delay applies once
- * max_attempts is reached. Pass the delivery's `attempts`, or 0 if this delivery should not count
- * as an attempt. May block. */
+/* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
+ * additional space. The delay is as durable as an ack. No delay applies once max_attempts is
+ * reached. If `count_attempt` is false, the delivery does not count as an attempt. Blocks only
+ * under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                        uint32_t attempts, uint64_t ns, struct mpq_error *error);
+                                        bool count_attempt, uint64_t ns, struct mpq_error *error);
+/* Nacks an item and delays it by the queue's backoff. This never waits for the disk, so it can be
+ * called from a finalizer or for a whole batch. */
+MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                                   struct mpq_error *error);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 /* Moves the item to the tail with its id and attempts, ignoring capacity and max_bytes. After
@@ -542,9 +535,8 @@ MPQ_CHECKED mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_
  * the item became corrupt after delivery and was counted as lost. May block. */
 MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                        const char *reason, size_t length, struct mpq_error *error);
-/* Moves one or more reserved dead letters to `to`, waiting for space until the deadline. If `to`
- * is the original queue, they become ordinary items again. If it is the dead-letter queue
- * itself, they move to its tail unchanged.
+/* Moves one or more reserved dead letters to `to`, where they become ordinary items again. Waits
+ * for space until the deadline.
  *
  * The first *moved items (at least one) are durably copied as one batch and then acked. Call
  * again for the rest. After an error all items stay in flight, except that MPQ_CORRUPT means the
@@ -588,7 +580,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t backlog_bytes;
     uint64_t ready_items, reserved_items, reserved_bytes, scheduled_items;
     uint64_t unsynced_items, unsynced_bytes;
-    uint64_t floor, next_seq, read_seq, epoch;
+    uint64_t floor; /* the lowest seq that is not settled */
+    uint64_t next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
     /* The time since the oldest unsettled item became ready, or 0. Delayed items are ignored. */
     uint64_t oldest_age_ns;
@@ -600,9 +593,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
     uint64_t members, members_alive; /* excludes handles that do not fit in the member table */
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
-    /* 0 unless the consumer is waiting for that process's unpublished frame, or for space in the
-     * ack window */
-    uint64_t blocked_on_claim_pid, blocked_on_window;
+    uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
     uint64_t recoveries, recovered_at_most;
     uint32_t sealed, poison_errno, poison_stage, weak, fault, durability;
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */

@@ -151,7 +151,7 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
     snap->from = watermark;
     snap->tail = tail.position;
     snap->complete = tail.position;
-    uint64_t position = mpq_max64(watermark, consumer.floor_position);
+    uint64_t position = mpq_max64(watermark, consumer.window_position);
     uint64_t unpublished = 0, unpublished_bytes = 0;
     bool contiguous = true;
     while (position < tail.position) {
@@ -211,7 +211,7 @@ static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *seg
 }
 
 /* Fails if the segment file was deleted, replaced or truncated, because the flushed data would then
- * be unreachable. A segment below the ack floor never fails this check, because reclamation may
+ * be unreachable. A segment below the window start never fails this check, because reclamation may
  * have deleted it. */
 static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_segment *segment,
                                      struct mpq_error *error)
@@ -225,7 +225,7 @@ static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_s
     if (exists && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)
         return MPQ_OK;
     if (segment->generation <
-        MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position))
+        MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position))
         return MPQ_OK;
     mpq_status status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
@@ -589,7 +589,8 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
          * item larger than segment_size, because the next item may be just as large. That item
          * would not fit in the prepared segment, but the unused segment would still count toward
          * max_segments. */
-        if (MPQ_POSITION_OFF(tail.position) > queue->segment_size / 2 &&
+        const uint64_t bytes = mpq_load(mpq_ring_at(queue, next - 1)->bytes);
+        if (MPQ_POSITION_OFF(tail.position) > mpq_min64(bytes, queue->segment_size) / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&
             !mpq_ring_ready(queue, next) && mpq_ring_has_space(queue, next) &&
             now >= queue->prepare_after_ns) {

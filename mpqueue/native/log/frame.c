@@ -12,6 +12,10 @@
 #include "base/checksum.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
+#include "log/mark.h"
+#include "log/segment.h"
+
+#define WALK_READ_AHEAD (1024u * 1024u)
 
 unsigned mpq_state_decode(uint64_t state)
 {
@@ -22,7 +26,7 @@ unsigned mpq_state_decode(uint64_t state)
     for (unsigned i = 0; i < sizeof codes; i++)
         if (__builtin_popcount(code ^ codes[i]) <= 1)
             return codes[i];
-    return 0xFF;
+    return mpq_mark_code(state) != 0 ? MPQ_READY : 0xFF;
 }
 
 static inline uint64_t header_hash(const struct mpq_frame *header, uint64_t seed)
@@ -130,6 +134,38 @@ uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment 
     return offset;
 }
 
+bool mpq_frame_walk_next(const struct mpq_queue *queue, struct mpq_frame_walk *walk)
+{
+    const uint64_t limit = mpq_min64(walk->limit, walk->segment->bytes);
+    walk->next = mpq_max64(walk->next, MPQ_SEGMENT_FIRST);
+    while (walk->next + MPQ_FRAME_HEADER <= limit) {
+        const uint64_t min_seq = walk->offset != 0 ? walk->frame.header.seq + 1 : 0;
+        struct mpq_frame_info info;
+        uint64_t offset = walk->next;
+        /* Do not prefetch for the first frame, which is all that many callers need. */
+        if (walk->offset != 0 && offset >= walk->prefetched) {
+            walk->prefetched = mpq_min64(offset + WALK_READ_AHEAD, limit);
+            mpq_segment_prefetch(walk->segment, offset & ~(uint64_t)(MPQ_PAGE - 1),
+                                 walk->prefetched);
+        }
+        if (mpq_frame_read(queue, walk->segment, offset, min_seq, &info) != MPQ_FRAME_VALID) {
+            offset = mpq_frame_scan(queue, walk->segment, offset + MPQ_FRAME_ALIGN, limit, min_seq,
+                                    true, &info);
+            walk->corrupt_from = walk->corrupt_from != 0 ? walk->corrupt_from : walk->next;
+            walk->corrupt_to = offset != 0 ? offset : limit;
+            if (offset == 0)
+                break;
+        }
+        walk->next = offset + info.extent;
+        if (info.code != MPQ_PAD) {
+            walk->offset = offset;
+            walk->frame = info;
+            return true;
+        }
+    }
+    return false;
+}
+
 static bool pad_at(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    uint64_t offset, uint64_t min_seq, struct mpq_frame_info *info)
 {
@@ -174,6 +210,20 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
         at += (4 + (size_t)head[1] + 7) & ~(size_t)7;
     }
     return NULL;
+}
+
+uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
+                       const struct mpq_frame *header)
+{
+    size_t length = 0;
+    uint64_t due = mpq_mark_decode(header->state).due;
+    if (due != 0 || (header->flags & MPQ_FLAG_DELAYED) == 0)
+        return due;
+    const uint8_t *value = mpq_extension_find(segment->base + offset + MPQ_FRAME_HEADER,
+                                              header->ext_length, MPQ_EXT_NOT_BEFORE, &length);
+    if (value != NULL && length == sizeof due)
+        memcpy(&due, value, sizeof due);
+    return due;
 }
 
 bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,

@@ -72,7 +72,8 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                header->header_hash;
 }
 
-/* Returns the state code, correcting a single-bit error, or 0xFF if the code is invalid. */
+/* Returns the state code, correcting a single-bit error, or 0xFF if the code is invalid. The result
+ * for a mark is MPQ_READY. */
 unsigned mpq_state_decode(uint64_t state);
 
 /* Reads and verifies the header at `offset`. A sequence number below `min_seq` counts as
@@ -89,6 +90,19 @@ uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment 
                         uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                         struct mpq_frame_info *info);
 
+/* A pass over the frames of one segment. Set the first three fields and zero the others. */
+struct mpq_frame_walk {
+    const struct mpq_segment *segment;
+    uint64_t next, limit; /* offsets of the next frame and of the end of the pass */
+    uint64_t offset; /* where `frame` is stored */
+    struct mpq_frame_info frame;
+    uint64_t prefetched; /* offset up to which pages were requested from the disk */
+    uint64_t corrupt_from, corrupt_to; /* offsets that enclose all bytes skipped as corrupt, or 0 */
+};
+
+/* Advances to the next frame, skipping padding and corrupt data. Returns false at the end. */
+bool mpq_frame_walk_next(const struct mpq_queue *queue, struct mpq_frame_walk *walk);
+
 /* The two steps of mpq_frame_scan. mpq_frame_next_candidate is a cheap filter that returns the next
  * offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate verifies
  * the frame at such an offset. */
@@ -104,6 +118,11 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
  * they were already settled when the padding was written. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
+
+/* Returns the due time of the item's retry or else of its put, in ns since 1970, or 0 if there is
+ * none. */
+uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
+                       const struct mpq_frame *header);
 
 static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
                                               const struct mpq_segment *segment, uint64_t offset,

@@ -150,6 +150,9 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
+    /* The mapping outlives its slot if it has held items, and limit_resident() cannot see it. */
+    if (mpq_load(segment->references) > 1)
+        mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);
 }
 
@@ -369,26 +372,24 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
 
 /* ---- preparing segment files before they are used */
 
-/* Returns the number of segments from the oldest through `generation`. */
-static uint64_t ring_used(const struct mpq_queue *queue, uint64_t generation)
+uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation)
 {
-    return generation + 1 - mpq_load(queue->control->oldest_generation);
+    const struct mpq_control *control = queue->control;
+    return generation + 1 - mpq_load(control->oldest_generation) + mpq_load(control->held_segments);
 }
 
-/* Returns true if producers may use segment `generation`. They are limited to max_segments - 1
- * segments, because one segment is reserved for relocating delayed items. */
+/* Producers are limited to max_segments - 1 segments, because one is reserved for compaction. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
-    return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
+    return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Returns true if segment `generation` may be used for relocating delayed items. Relocation may use
- * two segments more than producers. Two are enough for the copies from any one segment, because a
- * relocated frame is less than twice as large as its original. This holds even if a crash left the
- * first spare segment partly unused. */
+/* Returns true if segment `generation` may receive copies of items. Copies may use two segments
+ * more than producers. One is enough to compact any sparse segment, but a crash can leave the first
+ * spare segment partly unused. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
-    return ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
+    return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
 }
 
 static void preparing_name(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
@@ -636,13 +637,12 @@ static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
     (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
 }
 
-/* Fails with MPQ_FULL because max_segments is reached. The message lists preallocated empty
+/* The message lists preallocated empty
  * segments separately, because they count toward the limit but may be too small for the item. */
-static mpq_status ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                            struct mpq_error *error)
+mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
+                              struct mpq_error *error)
 {
     const uint64_t tail = MPQ_POSITION_GEN(mpq_tail_position(queue->control));
-    const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     char detail[128] = "";
     if (bytes > queue->segment_size)
         snprintf(detail, sizeof detail, "; this item needs its own segment of %llu bytes",
@@ -651,7 +651,7 @@ static mpq_status ring_full(struct mpq_queue *queue, uint64_t generation, uint64
              "%s: full: max_segments is %u (1 reserved, %llu in use, %llu preallocated)%s; consume "
              "and ack items, or raise max_segments",
              queue->path, mpq_load(queue->control->max_segments),
-             (unsigned long long)(tail >= oldest ? tail + 1 - oldest : 0),
+             (unsigned long long)mpq_ring_used(queue, tail),
              (unsigned long long)(generation > tail ? generation - tail - 1 : 0), detail);
     if (error != NULL)
         error->reason = MPQ_FULL_RING;
@@ -669,7 +669,7 @@ static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t
         if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
             return MPQ_OK;
         if (!(spare ? spare_available : mpq_ring_has_space)(queue, generation))
-            return ring_full(queue, generation, bytes, error);
+            return mpq_fail_ring_full(queue, generation, bytes, error);
         uint64_t now = queue->io->monotonic_ns(queue->io);
         if (deadline == 0)
             deadline = now + PREPARER_TIMEOUT_NS;

@@ -46,13 +46,21 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                const struct mpq_call *call, struct mpq_error *error);
 
-/* Like mpq_segment_prepare, but may use the spare segments reserved for relocating delayed
- * items. */
+/* Like mpq_segment_prepare, but may use the spare segments reserved for copies of items. */
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error);
+
+/* Returns the number of segments that count toward max_segments if `generation` is the newest. */
+uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
+
+/* Fails with MPQ_FULL because max_segments does not allow segment `generation` of size `bytes`. */
+mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
+                              struct mpq_error *error);
+
+/* Returns true if producers may use the segment. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns true if the segment is reserved for relocated items. Producers can use it once enough
+/* Returns true if the segment is reserved for copies of items. Producers can use it once enough
  * older segments have been reclaimed. */
 static inline bool mpq_ring_is_spare(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -72,6 +80,14 @@ static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t genera
     /* SYNC prepared: this acquire pairs with the release in mpq_segment_prepare. */
     uint64_t state = atomic_load_explicit(&entry->state, memory_order_acquire);
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
+}
+
+/* Returns true if the segment was freed and its file is kept for reuse. */
+static inline bool mpq_ring_is_kept(const struct mpq_queue *queue, uint64_t generation)
+{
+    const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
+    return MPQ_STATE_CODE(mpq_load(entry->state)) == MPQ_RING_KEPT &&
+           mpq_load(entry->generation) == generation;
 }
 
 /* Returns true if the static header is valid and records a file size of exactly `bytes`. */

@@ -32,6 +32,8 @@
 /* How long a clock reading is reused, in CPU ticks (about 10 us). */
 #define STAMP_TICKS (1u << 15)
 #define PREFETCH_BYTES 512u
+#define SMALL_SEGMENT_BYTES (512u * 1024u)
+#define SMALL_SEGMENT_MIN_RING 16u
 #define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
 
 static uint64_t extent_of(const struct mpq_item_in *item)
@@ -97,37 +99,6 @@ static mpq_status fail_full(struct mpq_queue *queue, uint32_t reason, struct mpq
     return MPQ_FULL;
 }
 
-static mpq_status check_delayed_limit(struct mpq_queue *queue, const struct mpq_tail_snapshot *tail,
-                                      const struct mpq_claim *claim, struct mpq_error *error)
-{
-    const uint64_t limit = mpq_max_delayed(queue->initial_options.ack_window, claim->kind);
-    const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
-    const uint64_t no_longer_delayed = consumer.scheduled + consumer.due;
-    const uint64_t waiting =
-        tail->scheduled > no_longer_delayed ? tail->scheduled - no_longer_delayed : 0;
-    if (waiting + claim->scheduled <= limit)
-        return MPQ_OK;
-    mpq_fail(error, MPQ_FULL,
-             "%s: full: %llu items are delayed, and ack_window limits delayed items to %llu; try "
-             "again later, or create a queue with a larger ack_window",
-             queue->path, (unsigned long long)waiting, (unsigned long long)limit);
-    if (error != NULL)
-        error->reason = MPQ_FULL_SCHEDULED;
-    return MPQ_FULL;
-}
-
-/* Reports that the tail is in a spare segment, which is reserved for relocating delayed items. */
-static mpq_status fail_pinned(struct mpq_queue *queue, struct mpq_error *error)
-{
-    mpq_fail(error, MPQ_FULL,
-             "%s: full: delayed items occupy the oldest segments until the consumer relocates "
-             "them; make sure that a consumer is running and try again, or raise max_segments",
-             queue->path);
-    if (error != NULL)
-        error->reason = MPQ_FULL_PINNED;
-    return MPQ_FULL;
-}
-
 static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
                                             const struct mpq_tail_snapshot *tail, uint32_t count,
                                             uint64_t bytes, struct mpq_error *error)
@@ -155,16 +126,13 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
                                           uint64_t bytes, const struct mpq_claim *claim,
                                           struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_RELOCATE))
+    if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_COPY))
         return MPQ_OK;
-    mpq_status status = MPQ_OK;
-    if (MPQ_LIKELY(claim->kind == MPQ_CLAIM_PUT))
-        status = check_capacity(queue, tail, count, bytes, error);
-    if (status == MPQ_OK && mpq_ring_is_spare(queue, MPQ_POSITION_GEN(tail->position)))
-        status = fail_pinned(queue, error);
-    if (status == MPQ_OK && MPQ_UNLIKELY(claim->scheduled != 0))
-        status = check_delayed_limit(queue, tail, claim, error);
-    return status;
+    const uint64_t generation = MPQ_POSITION_GEN(tail->position);
+    const mpq_status status = check_capacity(queue, tail, count, bytes, error);
+    return status == MPQ_OK && mpq_ring_is_spare(queue, generation)
+               ? mpq_fail_ring_full(queue, generation, 0, error)
+               : status;
 }
 
 static void touch(struct mpq_segment *segment, uint64_t offset, uint64_t bytes)
@@ -240,6 +208,21 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
+/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. The
+ * first segment of an empty ring is small, so that a queue with few items takes little disk space.
+ * That segment still counts toward max_segments, so this applies only if the limit is generous. */
+static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
+                                  uint64_t bytes)
+{
+    const uint64_t need = MPQ_SEGMENT_FIRST + bytes;
+    if (need > queue->segment_size)
+        return (need + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
+    const bool small = generation < mpq_load(queue->control->oldest_generation) &&
+                       need <= SMALL_SEGMENT_BYTES &&
+                       mpq_load(queue->control->max_segments) >= SMALL_SEGMENT_MIN_RING;
+    return small ? mpq_min64(queue->segment_size, SMALL_SEGMENT_BYTES) : queue->segment_size;
+}
+
 /* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,
  * terminated by 0. Returns MPQ_AGAIN if claim->need_generation must first be prepared
  * (MPQ_NEED_SEGMENT) or mapped (MPQ_NEED_NOTHING). */
@@ -264,13 +247,11 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
         }
     }
     /* Roll into the next segment, skipping any that are too small for the claim. */
-    uint64_t need = MPQ_SEGMENT_FIRST + bytes;
-    need = need <= queue->segment_size ? queue->segment_size
-                                       : (need + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
+    const uint64_t need = segment_bytes_for(queue, generation, bytes);
     for (unsigned i = 0; i < ROLL_MAX; i++) {
         uint64_t next = generation + 1 + i;
         if (!mpq_ring_ready(queue, next) ||
-            (claim->kind != MPQ_CLAIM_RELOCATE && mpq_ring_is_spare(queue, next))) {
+            (claim->kind == MPQ_CLAIM_PUT && mpq_ring_is_spare(queue, next))) {
             claim->need = MPQ_NEED_SEGMENT;
             claim->need_generation = next;
             claim->need_bytes = need;
@@ -283,7 +264,7 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
         }
         generations[i] = next;
         generations[i + 1] = 0;
-        if (need <= segment->bytes) {
+        if (MPQ_SEGMENT_FIRST + bytes <= segment->bytes) {
             claim->segment = segment;
             claim->offset = MPQ_SEGMENT_FIRST;
             return MPQ_OK;
@@ -344,9 +325,9 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
     /* Size limits do not apply to copies of items that were already accepted. */
     const bool is_copy = claim->kind != MPQ_CLAIM_PUT;
     *bytes = 0;
-    claim->scheduled = 0;
+    claim->delayed = false;
     for (uint32_t i = 0; i < count; i++) {
-        claim->scheduled += items[i].delayed;
+        claim->delayed |= items[i].delayed;
         if (items[i].length > max_item && !is_copy)
             return mpq_fail(error, MPQ_TOO_LARGE,
                             "%s: an item of %u bytes can never fit: it is larger than max_item "
@@ -369,11 +350,6 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
                         "capacity; use put_many(atomic=False) to split it",
                         queue->path, count, (unsigned long long)*bytes, MPQ_BATCH_MAX,
                         (unsigned long long)queue->segment_size / 2);
-    if (claim->scheduled > queue->initial_options.ack_window / 2)
-        return mpq_fail(error, MPQ_TOO_LARGE,
-                        "%s: the batch has %u delayed items, but the limit is %u (ack_window / 2); "
-                        "split the batch",
-                        queue->path, claim->scheduled, queue->initial_options.ack_window / 2);
     return MPQ_OK;
 }
 
@@ -500,7 +476,8 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         tail.next_seq += count;
         tail.items += count;
         tail.bytes += bytes;
-        tail.scheduled += claim->scheduled;
+        if (MPQ_UNLIKELY(claim->delayed))
+            mpq_atomic_max(&control->delayed_end, tail.position);
         claim->items_after = tail.items;
         mpq_tail_write(control, &tail);
         guard->claimed_state = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
@@ -566,11 +543,13 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
+        /* A delayed item is published with a mark, so that the consumer need not write one. */
+        const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
          * The operation is sequentially consistent, so that it happens before mpq_wake checks for
          * waiters. */
         if (!atomic_compare_exchange_strong(mpq_frame_state(frame), &expected,
-                                            MPQ_STATE(queue->incarnation, MPQ_READY))) {
+                                            MPQ_STATE(queue->incarnation, code))) {
             mpq_store(queue->control->fault, 1);
             return mpq_fail(error, MPQ_INTERNAL,
                             "%s: cannot publish item %llu because another process changed its "

@@ -16,18 +16,15 @@ enum mpq_need {
     MPQ_NEED_SMALLER_BATCH /* duplicates were removed from dedup->new_items; retry with the rest */
 };
 
-enum mpq_claim_kind { /* determines which limits apply to a claim */
-                      MPQ_CLAIM_PUT, /* a new item; all limits apply */
-                      /* a copy of a queued item; only the segment and delayed item limits apply */
-                      MPQ_CLAIM_REQUEUE,
-                      /* an item moved out of an old segment; it may use the spare segments */
-                      MPQ_CLAIM_RELOCATE
+enum mpq_claim_kind {
+    MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
+    MPQ_CLAIM_COPY /* a copy of a queued item, which may use the spare segments */
 };
 
 struct mpq_claim {
     struct mpq_dedup_batch *dedup; /* NULL if the put has no deduplication keys */
     enum mpq_claim_kind kind;
-    uint32_t scheduled; /* number of delayed items in the claim */
+    bool delayed; /* some item in the claim has a due time */
     struct mpq_segment *segment;
     uint64_t offset, bytes; /* offset and total extent of the claimed frames */
     uint64_t first_seq;
@@ -37,17 +34,6 @@ struct mpq_claim {
     uint64_t need_generation, need_bytes;
     bool past_half; /* the segment is over half full, so the next one should be prepared */
 };
-
-/* Returns the maximum number of delayed items that a claim of this kind may leave in the queue.
- * Delayed items must not fill the ack window, or ready items could not be delivered. The window
- * advances in steps of 32 items, so at least 32 places are kept free. Delayed items from new puts
- * may fill only half of the window, which leaves space for delayed retries. */
-static inline uint64_t mpq_max_delayed(uint64_t ack_window, enum mpq_claim_kind kind)
-{
-    if (kind == MPQ_CLAIM_PUT)
-        return ack_window / 2;
-    return ack_window - (ack_window / 8 > 32 ? ack_window / 8 : 32);
-}
 
 /* Claims frames for `items` and records the claim in `guard`. The caller holds queue->mutex and
  * has set claim->kind and claim->dedup. With deduplication, `items` must be dedup->new_items.

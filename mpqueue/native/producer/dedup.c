@@ -11,7 +11,7 @@
  *     producer dies in between, the claim becomes a gap.
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
  *     a key above `count`, and a key missing from its bucket belongs to a dead producer.
- * I3. A key is ignored if its claim is a gap. Frames below the ack floor may be gone, so the
+ * I3. A key is ignored if its claim is a gap. Frames below the window start may be gone, so the
  *     consumer invalidates a gap's key before it settles the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last. */
@@ -186,11 +186,11 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The ack floor, oldest segment and durable watermark, as read before a lookup. The consumer
- * invalidates a gap's key before the floor passes the gap, so reading the floor first guarantees
- * that the lookup sees every such key as invalid. */
+/* The window start, oldest segment and durable watermark, as read before a lookup. The consumer
+ * invalidates a gap's key before the window start passes the gap, so reading the window start first
+ * guarantees that the lookup sees every such key as invalid. */
 struct bounds {
-    uint64_t floor, oldest, durable;
+    uint64_t window_start, oldest, durable;
 };
 
 enum found { FOUND_NONE, FOUND_ITEM, FOUND_PENDING, FOUND_UNMAPPED };
@@ -201,8 +201,8 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
     const uint64_t generation = MPQ_POSITION_GEN(position), offset = MPQ_POSITION_OFF(position);
     if (position == MPQ_DEDUP_INVALID)
         return FOUND_NONE;
-    if (position == MPQ_DEDUP_DURABLE || seq < bounds->floor || generation < bounds->oldest ||
-        generation == lost_generation)
+    if (position == MPQ_DEDUP_DURABLE || seq < bounds->window_start ||
+        generation < bounds->oldest || generation == lost_generation)
         return FOUND_ITEM;
     const struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
     if (segment == NULL)
@@ -251,7 +251,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     /* SYNC keys: this acquire pairs with the release when the consumer settles a gap after
      * invalidating its key. */
     const struct bounds bounds = {
-        .floor = mpq_consumer_record_read(control).floor,
+        .window_start = mpq_consumer_record_read(control).window_start,
         .oldest = atomic_load(&control->oldest_generation),
         .durable = mpq_visible_is_durable(queue) ? atomic_load(&control->durable_position) : 0};
     claim->need = MPQ_NEED_NOTHING;
@@ -274,7 +274,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         }
         key->duplicate = true;
         claim->need = MPQ_NEED_SMALLER_BATCH;
-        if (position >= bounds.durable && key->seq >= bounds.floor)
+        if (position >= bounds.durable && key->seq >= bounds.window_start)
             keyed->newest = mpq_max64(keyed->newest, position);
     }
     if (claim->need == MPQ_NEED_NOTHING)

@@ -2,7 +2,7 @@
  * copied to the `keys` file before that frame is reclaimed.
  *
  * I1. A frame whose key is in the window is reclaimed only after the key is durable in the file.
- * I2. Only the keys of items below the ack floor are written, and recovery ignores any others in
+ * I2. Only the keys of items below the window start are written, and recovery ignores any others in
  *     the file. Otherwise a key could survive a power failure in which its item was lost.
  * I3. Each record has its own checksum. A corrupt record loses only its own key, so one
  *     duplicate of that item may be accepted. */
@@ -66,12 +66,12 @@ static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t
     return 0;
 }
 
-uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t floor)
+uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start)
 {
     const uint64_t count = atomic_load(&queue->dedup->count);
     /* SYNC slots: the acquire loads order the caller's next read of `count` after them */
     while (first <= count && atomic_load_explicit(&mpq_dedup_slot_at(queue, first)->seq,
-                                                  memory_order_acquire) < floor)
+                                                  memory_order_acquire) < window_start)
         first++;
     return first;
 }
@@ -120,7 +120,7 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
     if (keys == NULL)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
-                   floor = mpq_consumer_record_read(queue->control).floor;
+                   window_start = mpq_consumer_record_read(queue->control).window_start;
     /* Also write the slots of keys that left the window before they were saved. They are written as
      * zeros, which erases the older records that the file still has in those slots. */
     const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
@@ -128,7 +128,7 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
     do { /* Retry if producers may have overwritten slots during the search. */
         count = atomic_load(&keys->count);
         first = mpq_max64(saved, count > lookback ? count - lookback : 0) + 1;
-        end = mpq_dedup_end_below(queue, first, floor);
+        end = mpq_dedup_end_below(queue, first, window_start);
     } while (atomic_load(&keys->count) - count >= MPQ_BATCH_MAX / 2);
     if (end <= first)
         return MPQ_OK;

@@ -7,7 +7,7 @@
 
 #define MPQ_DEDUP_CHUNK 512 /* maximum number of records per read or write of the file */
 
-/* Durably saves the deduplication keys of the items below the ack floor in the `keys` file. The
+/* Durably saves the deduplication keys of the items below the window start in the `keys` file. The
  * caller is the consumer or has exclusive access to the queue. */
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
@@ -15,8 +15,8 @@ uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
                                    const struct mpq_dedup_record *saved, uint64_t slot);
 
 /* Searches the deduplication keys from number `first` on, and returns the number of the first key
- * whose item has seq >= floor. If there is none, returns the number after the newest key. */
-uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t floor);
+ * whose item has seq >= window_start. If there is none, returns the number after the newest key. */
+uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start);
 
 /* Atomically replaces the file with the keys numbered [first, end). The caller syncs the
  * directory. */

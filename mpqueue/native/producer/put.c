@@ -206,10 +206,9 @@ static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call 
 {
     struct mpq_control *control = queue->control;
     uint64_t before = mpq_load(control->consumer_select);
-    uint64_t oldest = mpq_load(control->oldest_generation);
+    const uint64_t used = mpq_ring_used(queue, 0);
     struct mpq_waiter waiter = mpq_wait_arm(&control->space_event, &control->space_waiting);
-    if (atomic_load(&control->consumer_select) != before ||
-        mpq_load(control->oldest_generation) != oldest)
+    if (atomic_load(&control->consumer_select) != before || mpq_ring_used(queue, 0) != used)
         return MPQ_OK;
     mpq_status status = mpq_wait_sleep(queue, &waiter, call, MPQ_WAIT_INTERVAL_NS, error);
     if (status == MPQ_OK)
@@ -240,7 +239,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
-            status = (claim_kind == MPQ_CLAIM_RELOCATE
+            status = (claim_kind == MPQ_CLAIM_COPY
                           ? mpq_segment_prepare_spare
                           : mpq_segment_prepare)(queue, attempt.claim.need_generation,
                                                  attempt.claim.need_bytes, call, error);
@@ -311,13 +310,13 @@ mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
 }
 
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_claim_kind claim_kind, struct mpq_error *error)
+                          struct mpq_error *error)
 {
     static const struct mpq_call nonblocking = {0, NULL, NULL},
                                  unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t first_seq, ticket = 0;
-    const mpq_status status =
-        batch_put(queue, items, count, NULL, claim_kind, &nonblocking, &first_seq, &ticket, error);
+    const mpq_status status = batch_put(queue, items, count, NULL, MPQ_CLAIM_COPY, &nonblocking,
+                                        &first_seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)

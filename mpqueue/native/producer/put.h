@@ -3,11 +3,10 @@
 #define MPQ_PRODUCER_PUT_H
 
 #include "include/mpq.h"
-#include "producer/claim.h"
 
 /* Appends copies of queued items, without waiting for free space. After MPQ_OK the copies are
  * durable, unless the durability policy is none. */
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
-                          enum mpq_claim_kind kind, struct mpq_error *error);
+                          struct mpq_error *error);
 
 #endif

@@ -127,14 +127,12 @@ static PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ss
 
 static PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
 {
-    static const char *const obstacles[] = {[MPQ_OBSTACLE_PUT] = "put",
-                                            [MPQ_OBSTACLE_WINDOW] = "window"};
     unsigned long long first, end;
     if (!PyArg_ParseTuple(args, "KK:_reserve_range", &first, &end))
         return NULL;
     struct mpq_range range = {.first = first, .end = end};
     PyObject *item = item_next((struct consumer_object *)object, 0, &range);
-    return item ? Py_BuildValue("(Nz)", item, obstacles[range.obstacle]) : NULL;
+    return item ? Py_BuildValue("(NO)", item, range.incomplete ? Py_True : Py_False) : NULL;
 }
 
 static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored))

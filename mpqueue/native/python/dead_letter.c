@@ -89,8 +89,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
             status = mpq_nack(consumer, item->seq, item->token, &error);
         } else {
             PyThreadState *thread = PyEval_SaveThread();
-            status = mpq_nack_delayed(consumer, item->seq, item->token, item->attempts, delay_ns,
-                                      &error);
+            status = mpq_nack_delayed(consumer, item->seq, item->token, true, delay_ns, &error);
             PyEval_RestoreThread(thread);
         }
     }

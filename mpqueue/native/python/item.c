@@ -52,8 +52,7 @@ static bool item_in_flight(const struct item_object *item)
 static bool item_abandon(struct item_object *item)
 {
     return role_check(item->role, NULL) == MPQ_OK &&
-           mpq_abandon(item->role->consumer, item->seq, item->token, item->attempts, NULL) ==
-               MPQ_OK;
+           mpq_abandon(item->role->consumer, item->seq, item->token, NULL) == MPQ_OK;
 }
 
 /* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
@@ -274,7 +273,7 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct 
     if (delay_ns == 0)
         return mpq_unreserve(consumer, self->seq, self->token, error);
     PyThreadState *thread = PyEval_SaveThread();
-    status = mpq_nack_delayed(consumer, self->seq, self->token, 0, delay_ns, error);
+    status = mpq_nack_delayed(consumer, self->seq, self->token, false, delay_ns, error);
     PyEval_RestoreThread(thread);
     return status;
 }

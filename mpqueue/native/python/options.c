@@ -20,7 +20,6 @@ static const struct field option_fields[] = {
     OPTION(max_segments, MAX_SEGMENTS),
     OPTION(keep_segments, KEEP_SEGMENTS),
     OPTION(interval_items, INTERVAL_ITEMS),
-    OPTION(ack_window, ACK_WINDOW),
     OPTION(max_members, MAX_MEMBERS),
     OPTION(durability, DURABILITY),
     OPTION(key_window, KEY_WINDOW),

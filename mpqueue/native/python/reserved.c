@@ -145,7 +145,7 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
             struct mpq_error one;
             const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
             const mpq_status now = settling->outcome == OUTCOME_NACK
-                                       ? mpq_abandon(consumer, seq, token, 0, &one)
+                                       ? mpq_abandon(consumer, seq, token, &one)
                                        : mpq_nack(consumer, seq, token, &one);
             if (now != MPQ_OK && status == MPQ_OK) {
                 status = now;

@@ -70,7 +70,6 @@ static const struct field stats_fields[] = {
     STAT(consumer_is_other),
     STAT(consumer_pid),
     STAT(blocked_on_claim_pid),
-    STAT(blocked_on_window),
     STAT(recoveries),
     STAT(recovered_at_most),
     STAT(sealed),

@@ -36,6 +36,7 @@
 #include "consumer/consumer.h"
 #include "recovery/recover.h"
 #include "queue/admin.h"
+#include "queue/delay_index.h"
 
 /* ---- the directory and its filesystem */
 
@@ -571,6 +572,7 @@ void mpq_free(struct mpq_queue *queue)
     mpq_control_unmap(queue);
     release(queue);
     mpq_fork_page_free(queue->fork);
+    mpq_delay_index_free(queue);
     io->free(io, queue->member_bytes);
     io->free(io, queue->path);
     io->free(io, queue);

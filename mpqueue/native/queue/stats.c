@@ -9,11 +9,10 @@
 #include "shm/member.h"
 #include "shm/sigbus.h"
 #include "log/disk_usage.h"
-#include "log/frame.h"
 #include "log/segment.h"
-#include "ack/attempts.h"
-#include "ack/inflight.h"
-#include "retry/delay.h"
+#include "ack/timer.h"
+#include "consumer/consumer.h"
+#include "queue/delay_index.h"
 
 static void add_member(struct mpq_stats *stats, const struct mpq_member *member)
 {
@@ -60,6 +59,8 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
     const uint64_t oldest = mpq_load(control->oldest_generation);
     stats->oldest_generation = oldest;
     stats->tail_generation = tail;
+    stats->segments = mpq_load(control->held_segments);
+    stats->disk_bytes = stats->segments * queue->segment_size;
     for (uint64_t generation = oldest; generation - oldest < MPQ_RING && generation <= tail + 1;
          generation++) {
         const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
@@ -69,15 +70,13 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
         stats->disk_bytes += mpq_load(entry->bytes) & ~MPQ_RING_CORRUPT;
     }
     for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
-        const struct mpq_ring_entry *entry = mpq_ring_at(queue, oldest - back);
-        if (MPQ_STATE_CODE(mpq_load(entry->state)) == MPQ_RING_KEPT &&
-            mpq_load(entry->generation) == oldest - back) {
+        if (mpq_ring_is_kept(queue, oldest - back)) {
             stats->kept_segments++;
-            stats->disk_bytes += mpq_load(entry->bytes);
+            stats->disk_bytes += mpq_load(mpq_ring_at(queue, oldest - back)->bytes);
         }
     }
     stats->disk_bytes += 2 * MPQ_PAGE + queue->control_bytes +
-                         2 * MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+                         2 * MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
     if (queue->dedup != NULL)
         stats->disk_bytes +=
             MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
@@ -85,7 +84,7 @@ static void add_segments(struct mpq_queue *queue, struct mpq_stats *stats, uint6
 
 /* Returns how many more bytes of frames fit within max_segments, assuming that each frame has
  * `average` bytes. */
-static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t floor, uint64_t tail,
+static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_position, uint64_t tail,
                                  uint64_t average)
 {
     const uint64_t generation = MPQ_POSITION_GEN(tail), offset = MPQ_POSITION_OFF(tail);
@@ -99,14 +98,15 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t floor, uint64
         return bytes;
     /* Settled segments count as free, because the consumer reclaims them before they are needed. */
     const uint64_t oldest =
-        mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(floor));
+        mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(window_position));
     const uint64_t unused =
-        difference(mpq_load(queue->control->max_segments) - 1, difference(generation + 1, oldest));
+        difference(mpq_load(queue->control->max_segments) - 1,
+                   difference(generation + 1, oldest) + mpq_load(queue->control->held_segments));
     /* An item that is larger than a segment gets a file of its own size. */
     return bytes + unused * mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
 }
 
-static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t floor,
+static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t window_position,
                        uint64_t tail)
 {
     const struct mpq_control *control = queue->control;
@@ -119,7 +119,7 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
                                     : stats->enqueued_bytes / mpq_max64(stats->enqueued_items, 1));
     stats->capacity_bytes =
         (uint64_t)(mpq_load(control->max_segments) - 1) * (queue->segment_size - MPQ_SEGMENT_FIRST);
-    stats->free_bytes = free_in_segments(queue, floor, tail, average);
+    stats->free_bytes = free_in_segments(queue, window_position, tail, average);
     if (max_bytes != 0) {
         stats->capacity_bytes = mpq_min64(stats->capacity_bytes, max_bytes);
         stats->free_bytes =
@@ -130,86 +130,27 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
         stats->free_bytes = items * average;
 }
 
-/* Returns the wall-clock time at which the item became ready, or 0 if it is still delayed. */
-static uint64_t ready_since(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                            uint64_t offset, const struct mpq_frame *header)
-{
-    if ((header->flags & MPQ_FLAG_DELAYED) == 0)
-        return header->enqueued_at;
-    const uint8_t *ext = segment->base + offset + MPQ_FRAME_HEADER;
-    const uint64_t due = mpq_due_time(ext, header->ext_length);
-    return due > queue->io->wall_ns(queue->io) ? 0 : due;
-}
-
-/* Finds the first item from `position` on that is neither settled nor delayed, and returns the time
- * at which it became ready, or 0 if there is no such item. `has_in_place_delays` is set if a live
- * consumer is delaying some items in memory. */
-static uint64_t oldest_ready(struct mpq_queue *queue, uint64_t position, uint64_t seq,
-                             bool has_in_place_delays)
-{
-    const uint64_t tail = mpq_tail_position(queue->control),
-                   last = seq + queue->initial_options.ack_window;
-    uint64_t offset = MPQ_POSITION_OFF(position), since = 0;
-    /* Visit at most MPQ_RING further segments, so that a corrupt tail position cannot make this
-     * loop run almost forever. */
-    const uint64_t first = MPQ_POSITION_GEN(position),
-                   newest = mpq_min64(MPQ_POSITION_GEN(tail), first + MPQ_RING);
-    for (uint64_t generation = first; generation <= newest && seq < last && since == 0;
-         generation++) {
-        const struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        struct mpq_frame_info info;
-        offset = mpq_max64(offset, MPQ_SEGMENT_FIRST);
-        while (segment != NULL && since == 0 && seq < last &&
-               MPQ_POSITION(generation, offset) < tail &&
-               mpq_frame_read(queue, segment, offset, seq, &info) == MPQ_FRAME_VALID) {
-            if (info.code != MPQ_PAD) {
-                seq = info.header.seq + 1;
-                if (!mpq_is_acked(queue, info.header.seq) &&
-                    !(has_in_place_delays && mpq_is_delayed_in_place(queue, info.header.seq)))
-                    since = ready_since(queue, segment, offset, &info.header);
-            }
-            offset += info.extent;
-        }
-        offset = 0;
-    }
-    return since;
-}
-
-static uint64_t oldest_age(struct mpq_queue *queue, uint64_t position, uint64_t seq,
-                           bool has_in_place_delays)
-{
-    if (MPQ_POSITION_OFF(position) < MPQ_SEGMENT_FIRST)
-        position = MPQ_POSITION(mpq_max64(MPQ_POSITION_GEN(position),
-                                          mpq_load(queue->control->oldest_generation)),
-                                MPQ_SEGMENT_FIRST);
-    mpq_guarded_lock(queue);
-    const uint64_t since = oldest_ready(queue, position, seq, has_in_place_delays);
-    mpq_guarded_unlock(queue);
-    const uint64_t now = queue->io->wall_ns(queue->io);
-    return since != 0 && now > since ? now - since : 0;
-}
-
-/* Adds the consumer's gauges to `stats`, unless the consumer has died and left stale values. */
-static void add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
-                         struct mpq_stats *stats)
+/* Adds the consumer's gauges to `stats`, unless the consumer has died and left stale values.
+ * Returns the incarnation of the live consumer, or 0. */
+static uint64_t add_consumer(struct mpq_queue *queue, const struct mpq_consumer_snapshot *consumer,
+                             struct mpq_stats *stats)
 {
     const struct mpq_control *control = queue->control;
     const uint64_t holder = mpq_load(control->consumer);
-    stats->read_seq = consumer->floor;
+    stats->read_seq = consumer->window_start;
     if (holder == 0 || mpq_member_is_dead(queue, holder))
-        return;
+        return 0;
     int64_t pid = mpq_member_pid(queue, holder);
     stats->consumer_attached = 1;
     stats->consumer_is_other = holder != queue->incarnation;
     stats->consumer_pid = pid > 0 ? (uint64_t)pid : 0;
-    stats->read_seq = mpq_max64(consumer->floor, mpq_load(control->read_seq));
+    stats->read_seq = mpq_max64(consumer->window_start, mpq_load(control->read_seq));
     stats->reserved_items = mpq_load(control->reserved_items);
     stats->reserved_bytes = mpq_load(control->reserved_bytes);
-    stats->scheduled_items = mpq_load(control->delayed_in_place);
-    stats->blocked_on_window = mpq_load(control->blocked_on_window);
     const uint64_t claimant = mpq_load(control->blocked_on_claim);
     pid = claimant != 0 ? mpq_member_pid(queue, claimant) : 0;
     stats->blocked_on_claim_pid = pid > 0 ? (uint64_t)pid : 0;
+    return holder;
 }
 
 static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
@@ -238,10 +179,13 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->settled_bytes = totals->settled_bytes;
     stats->depth = difference(tail.items, totals->settled_items);
     stats->backlog_bytes = difference(tail.bytes, totals->settled_bytes);
-    add_consumer(queue, &consumer, stats);
-    const bool has_in_place_delays = stats->scheduled_items != 0;
-    stats->scheduled_items += difference(tail.scheduled, consumer.scheduled + consumer.due);
-    stats->scheduled_items = mpq_min64(stats->depth, stats->scheduled_items);
+    const uint64_t holder = add_consumer(queue, &consumer, stats);
+    if (stats->depth != 0) {
+        const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
+        stats->scheduled_items = mpq_min64(stats->depth, delays.delayed);
+        if (delays.ready_since != 0)
+            stats->oldest_age_ns = difference(queue->io->wall_ns(queue->io), delays.ready_since);
+    }
     stats->ready_items = difference(stats->depth, stats->reserved_items + stats->scheduled_items);
     /* Count only unsettled items as unsynced, by limiting the count to the depth. The result is
      * exact if items are acked in order. */
@@ -249,12 +193,12 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
         mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
     stats->unsynced_bytes =
         mpq_min64(stats->backlog_bytes, difference(tail.bytes, mpq_load(control->durable_bytes)));
-    stats->floor = consumer.floor;
+    stats->floor = consumer.first_held != 0 ? consumer.first_held : consumer.window_start;
     stats->next_seq = tail.next_seq;
     stats->epoch = control->epoch;
-    stats->floor_lag_items = difference(tail.next_seq, consumer.floor);
+    stats->floor_lag_items = difference(tail.next_seq, stats->floor);
     add_segments(queue, stats, MPQ_POSITION_GEN(tail.position));
-    add_limits(queue, stats, consumer.floor_position, tail.position);
+    add_limits(queue, stats, consumer.window_position, tail.position);
     stats->segments_made = mpq_load(control->segments_made);
     stats->segments_reused = mpq_load(control->segments_reused);
     stats->segments_removed = mpq_load(control->segments_removed);
@@ -279,9 +223,6 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     mpq_options_get(queue, &options);
     stats->durability = options.durability;
     add_members(queue, stats);
-    if (stats->depth != 0)
-        stats->oldest_age_ns =
-            oldest_age(queue, consumer.floor_position, consumer.floor, has_in_place_delays);
 }
 
 static bool unusable(struct mpq_queue *queue)
@@ -296,6 +237,11 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
     if (unusable(queue)) {
         *stats = queue->last_stats;
         return;
+    }
+    struct mpq_consumer *consumer = mpq_consumer_retain(queue);
+    if (consumer != NULL) { /* Do not wait for the cursor writer thread to end the delays. */
+        (void)mpq_delays_poll(consumer, NULL);
+        mpq_consumer_free(consumer);
     }
     struct mpq_guard guard;
     mpq_guard_init(&guard);

@@ -16,7 +16,7 @@
 #include "shm/handle.h"
 #include "log/segment.h"
 #include "log/segment_check.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 
 static bool tail_is_valid(const struct mpq_tail *half)
 {
@@ -114,14 +114,16 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
     }
     const uint64_t bytes = (uint64_t)queue->window_words * sizeof *queue->window;
     if (last != NULL && is_same_boot(&head, boot_id) &&
-        head.ack_window == queue->initial_options.ack_window &&
+        head.window_items == queue->initial_options.window_items &&
         mpq_io_read(queue->io, fd, (uint8_t *)queue->window, bytes, head.window_offset) == 0) {
         struct mpq_window_word *word =
             &queue->window[mpq_load(last->word_index) % queue->window_words];
         mpq_store(word->value, mpq_load(last->word_value));
         mpq_store(word->complement, ~mpq_load(last->word_value));
-        bounds->floor = mpq_load(last->floor);
-        bounds->floor_position = mpq_load(last->floor_position);
+        bounds->window_start = mpq_load(last->window_start);
+        bounds->window_position = mpq_load(last->window_position);
+        bounds->held_items = mpq_load(last->held_items);
+        bounds->releases = mpq_load(last->releases);
     }
     queue->io->close(queue->io, fd);
     return MPQ_OK;

@@ -5,6 +5,10 @@
  * no room for a second control file, the rebuild is repeated in memory and the result overwrites
  * the previous control file.
  *
+ * A rebuild also upgrades a queue of format 1, whose segments are valid as they are. The upgrade
+ * takes effect when meta is written. A cursor slot of either format can be read before and after
+ * that.
+ *
  * I1. Unreadable data is not destroyed.
  * I2. The result is durable before the new control file is installed. After a crash during the
  *     rebuild, the next open either finds the old state or reaches the same result.
@@ -23,7 +27,7 @@
 #include "shm/sigbus.h"
 #include "log/segment.h"
 #include "ack/cursor.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/loss_bounds.h"
 #include "recovery/version.h"
 
@@ -42,7 +46,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
     }
     if (status != MPQ_OK)
         return status;
-    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
     bool slot_valid[2];
     for (int i = 0; i < 2; i++) {
         r->slots[i] = queue->io->alloc(queue->io, bytes);
@@ -71,18 +75,19 @@ static void restore_window(struct mpq_rebuild_state *r)
     struct mpq_queue *queue = r->queue;
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
     const uint32_t *bitmap = (const void *)(r->slots[0] + MPQ_CURSOR_HEADER);
-    const uint64_t first = head->floor >> 5;
-    for (uint32_t i = 0; r->valid != 0 && i < queue->window_words; i++) {
+    const uint64_t first = head->window_start >> 5;
+    for (uint32_t i = 0; i < head->window / 32; i++) {
         struct mpq_window_word *word = mpq_window_word_at(queue, (first + i) << 5);
         uint64_t value = (first + i) << 32 | bitmap[i];
         mpq_store(word->value, value);
         mpq_store(word->complement, ~value);
     }
-    const struct mpq_cursor_attempt *attempts =
-        (const void *)(r->slots[0] + MPQ_CURSOR_HEADER + queue->initial_options.ack_window / 8);
+    const struct mpq_cursor_attempt *attempts = /* present only in format 1 */
+        (const void *)(r->slots[0] + MPQ_CURSOR_HEADER + head->window / 8);
     for (uint32_t i = 0; i < head->attempts_count; i++)
         mpq_store(queue->attempts[mpq_window_index(queue, attempts[i].seq)],
-                  MPQ_ATTEMPTS_TAG(attempts[i].seq) | mpq_min64(attempts[i].attempts, 0xFFFF));
+                  MPQ_ATTEMPTS_TAG(attempts[i].seq) | MPQ_ATTEMPTS_CONFIRMED |
+                      mpq_min64(attempts[i].attempts, 0xFFFF));
 }
 
 /* ---- running the rebuild */
@@ -185,6 +190,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         r->queue = queue;
         r->options = options;
         r->report = report;
+        r->held.io = io;
         status = mpq_loss_bounds_read(queue, meta, boot_id, &r->bounds, error);
         if (status == MPQ_OK)
             status = mpq_control_create(queue, &next, boot_id, in_memory, error);
@@ -199,6 +205,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
     if (r != NULL) {
         if (r->cursor_fd >= 0)
             io->close(io, r->cursor_fd);
+        io->free(io, r->held.list);
         io->free(io, r->slots[0]);
         io->free(io, r->slots[1]);
         io->free(io, r);

@@ -1,10 +1,10 @@
 /* rebuild.h - State shared by the steps of a rebuild: load (rebuild.c), scan (rebuild_scan.c,
- * rebuild_dedup.c) and commit (rebuild_commit.c). */
+ * rebuild_held.c, rebuild_dedup.c) and commit (rebuild_commit.c). */
 #ifndef MPQ_RECOVERY_REBUILD_H
 #define MPQ_RECOVERY_REBUILD_H
 
 #include "include/mpq.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/loss_bounds.h"
 
 struct mpq_rebuild_options {
@@ -23,21 +23,25 @@ struct mpq_rebuild_state {
     int valid; /* number of valid slots */
     int newest_index;
     int cursor_fd;
-    uint64_t floor, floor_position, durable;
+    uint64_t window_start, window_position, durable;
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */
     uint64_t last; /* generation that contains the last frame, or 0 */
     uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */
-    uint64_t unsettled, unsettled_bytes, scheduled;
+    uint64_t unsettled, unsettled_bytes;
+    uint64_t delayed_end; /* see struct mpq_control */
+    uint64_t held_items, first_held, releases; /* see struct mpq_consumer_record */
+    struct mpq_generations held; /* the segments with held items */
     uint64_t torn, lost, lost_bytes, lost_segments;
     /* The number of seqs that were unsettled before the rebuild and that the scan has either found
      * or counted as missing. */
     uint64_t accounted;
     uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
     bool missing_head; /* files are missing before the first frame */
-    bool any_file; /* A segment at or above the floor has a valid header. */
+    bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
+    bool upgraded; /* The queue had an older format, so this is not a recovery either. */
     struct mpq_loss_bounds bounds; /* from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
@@ -64,7 +68,11 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Classifies every item from the ack floor on as intact, torn or lost. */
+/* Counts the held items below the window start, and lists their segments in r->held. */
+mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                            struct mpq_error *error);
+
+/* Classifies every item from the window start on as intact, torn or lost. */
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 

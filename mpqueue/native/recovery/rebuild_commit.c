@@ -15,8 +15,9 @@
 #include "log/segment.h"
 #include "log/segment_check.h"
 #include "ack/cursor.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/rebuild.h"
+#include "recovery/sweep.h"
 
 static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 struct mpq_error *error)
@@ -24,7 +25,7 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
     struct mpq_queue *queue = r->queue;
     for (uint32_t i = 0; i < found->count; i++) {
         const uint64_t generation = found->list[i];
-        if (generation < MPQ_POSITION_GEN(r->floor_position) || generation > r->last)
+        if (generation < MPQ_POSITION_GEN(r->window_position) || generation > r->last)
             continue;
         mpq_status status = MPQ_OK;
         struct mpq_segment *segment = mpq_rebuild_map(r, generation, &status, error);
@@ -59,10 +60,12 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+    const uint64_t bytes = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
     struct mpq_cursor_slot *head = (void *)r->slots[0];
-    head->floor = r->floor;
-    head->floor_position = r->floor_position;
+    head->window_start = r->window_start;
+    head->window_position = r->window_position;
+    head->held_items = r->held_items;
+    head->releases = r->releases;
     head->next_seq = tail->next_seq;
     head->durable_position = tail->position;
     head->epoch = epoch;
@@ -75,14 +78,14 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->totals.settled_bytes += r->lost_bytes;
     head->claimed_items = head->durable_items = tail->items;
     head->claimed_bytes = tail->bytes;
-    if ((r->last != 0 || r->valid != 0) && !r->restored)
+    if ((r->last != 0 || r->valid != 0) && !r->restored && !r->upgraded)
         head->recoveries++;
     /* Write the older slot first, so that one slot is always intact. */
     for (int i = 0; i < 2; i++) {
         int slot = i == 0 ? 1 - r->newest_index : r->newest_index;
         head->number++;
-        mpq_cursor_finalize(queue, r->slots[0]);
-        if (mpq_io_write(io, r->cursor_fd, r->slots[0], bytes, (uint64_t)slot * bytes) != 0 ||
+        const uint64_t used = mpq_cursor_finalize(queue, r->slots[0]);
+        if (mpq_io_write(io, r->cursor_fd, r->slots[0], used, (uint64_t)slot * bytes) != 0 ||
             io->datasync(io, r->cursor_fd) != 0)
             return mpq_fail_errno(error, "%s: cannot write the cursor file", queue->path);
     }
@@ -108,7 +111,7 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
             end = segment->bytes;
         tail.position = MPQ_POSITION(r->last, end);
     } else {
-        uint64_t used = mpq_max64(MPQ_POSITION_GEN(r->floor_position), meta->generation_mark - 1);
+        uint64_t used = mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_mark - 1);
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1]);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
@@ -119,9 +122,6 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
         tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);
     tail.items = head->totals.settled_items + r->lost + r->unsettled;
     tail.bytes = head->totals.settled_bytes + r->lost_bytes + r->unsettled_bytes;
-    /* The total of delayed items is not carried across epochs. It restarts at the number of delayed
-     * items that are still unsettled. */
-    tail.scheduled = r->scheduled;
     return tail;
 }
 
@@ -130,14 +130,21 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
 {
     struct mpq_control *control = r->queue->control;
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
-    struct mpq_consumer_snapshot record = {
-        .floor = r->floor, .floor_position = r->floor_position, .totals = head->totals};
+    struct mpq_consumer_snapshot record = {.window_start = r->window_start,
+                                           .window_position = r->window_position,
+                                           .held_items = r->held_items,
+                                           .first_held = r->first_held,
+                                           .releases = r->releases,
+                                           .totals = head->totals};
     mpq_tail_write(control, tail);
     mpq_consumer_record_write(control, &record);
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
     mpq_store(control->oldest_generation, oldest);
+    for (uint32_t i = 0; i < r->held.count; i++)
+        mpq_counter_add(control->held_segments, r->held.list[i] < oldest);
+    mpq_store(control->delayed_end, r->delayed_end);
     mpq_store(control->epoch_first_seq, tail->next_seq);
     mpq_store(control->epoch_previous_seq, mpq_max64(r->next, 1));
     mpq_store(control->delivered_items, head->delivered_items);
@@ -156,7 +163,7 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     mpq_store(control->torn_items, head->totals.torn_items);
     mpq_store(control->flushed_at_ns, r->queue->io->monotonic_ns(r->queue->io));
     mpq_store(control->next_incarnation, meta->epoch);
-    mpq_store(control->read_seq, r->floor);
+    mpq_store(control->read_seq, r->window_start);
     if (r->last != 0 || r->valid != 0) {
         mpq_store(control->recoveries, head->recoveries);
         mpq_store(control->recovered_at_most, meta->options.durability == MPQ_DURABILITY_INTERVAL
@@ -170,12 +177,12 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
  * data and is quarantined. Files before the last item are also quarantined if they cannot be
  * mapped. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                                   uint64_t floor_generation)
+                                   uint64_t window_generation)
 {
     struct mpq_queue *queue = r->queue;
     for (uint32_t i = 0; i < found->count; i++) {
         const uint64_t generation = found->list[i];
-        if (generation < floor_generation)
+        if (generation < window_generation || mpq_generations_contain(&r->held, generation))
             continue;
         char name[MPQ_NAME_MAX];
         mpq_segment_name(generation, name);
@@ -228,11 +235,11 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     mpq_status status = sync_segments(r, found, error);
     if (status != MPQ_OK)
         return status;
-    const uint64_t floor_generation = MPQ_POSITION_GEN(r->floor_position);
+    const uint64_t window_generation = MPQ_POSITION_GEN(r->window_position);
     const uint64_t tail_generation = MPQ_POSITION_GEN(tail.position);
-    /* No frames remain, so the floor moves to where the next segment will begin. */
+    /* No frames remain, so the window start moves to where the next segment will begin. */
     if (r->last == 0)
-        r->floor_position =
+        r->window_position =
             r->missing_end != 0 ? MPQ_POSITION(tail_generation - 1, 0) : tail.position;
     /* Each restored copy of a backup is a separate queue with its own UUID. */
     r->restored = meta->previous_uuid_count != 0 &&
@@ -240,6 +247,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (r->restored && mpq_uuid_generate(io, meta->own_uuid) != 0)
         return mpq_fail_errno(error, "%s: cannot get random bytes for the queue's UUID",
                               queue->path);
+    r->upgraded = meta->version != MPQ_FORMAT_VERSION;
+    meta->version = MPQ_FORMAT_VERSION;
     meta->epoch = queue->control->epoch;
     meta->inode = queue->meta_inode;
     meta->device = queue->meta_device;
@@ -262,16 +271,16 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (r->last == 0 && r->missing_end != 0)
         oldest = tail_generation - 1;
     for (uint32_t i = found->count; i-- > 0;)
-        if (found->list[i] >= floor_generation && found->list[i] <= r->last)
+        if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
-    /* If the file of the ack floor's segment is missing, still count that segment as in use, so
+    /* If the file of the window start's segment is missing, still count that segment as in use, so
      * that the consumer tries to read it and reports the loss. */
-    if (r->last != 0 && floor_generation < oldest && (floor_generation != 0 || r->missing_head))
-        oldest = mpq_max64(floor_generation, 1);
+    if (r->last != 0 && window_generation < oldest && (window_generation != 0 || r->missing_head))
+        oldest = mpq_max64(window_generation, 1);
     fill_control(r, meta, &tail, oldest);
-    remove_unused_segments(r, found, floor_generation);
+    remove_unused_segments(r, found, window_generation);
     fill_ring(r, found, oldest, r->last);
-    mpq_sweep_segments(queue, found, oldest);
+    mpq_sweep_segments(queue, found, &r->held, oldest);
     /* Puts are durable only if the queue directory's entry in its parent is on disk. The process
      * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);
@@ -287,7 +296,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     r->report->lost_items = r->lost;
     r->report->lost_bytes = r->lost_bytes;
     r->report->rebuilt = 1;
-    if (r->torn + r->lost + r->missing_end != 0 || (r->last != 0 && !r->restored)) {
+    if (r->torn + r->lost + r->missing_end != 0 || (r->last != 0 && !r->restored && !r->upgraded)) {
         if (r->lost != 0) {
             queue->event_info.lost_items += r->lost;
             queue->event_info.lost_bytes += r->lost_bytes;

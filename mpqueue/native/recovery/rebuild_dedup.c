@@ -1,7 +1,7 @@
 /* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
  * producer/dedup_file.c describes how that file is written.
  *
- * I1. A key from the file is used only if its item is below the ack floor.
+ * I1. A key from the file is used only if its item is below the window start.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order. */
 #include <errno.h>
@@ -14,7 +14,7 @@
 #include "log/frame.h"
 #include "producer/dedup.h"
 #include "producer/dedup_file.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/rebuild.h"
 
 struct key_entry {
@@ -96,7 +96,7 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
                 continue;
             if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
                 key_list->corrupt++;
-            else if (chunk[i].seq < r->floor)
+            else if (chunk[i].seq < r->window_start)
                 add_key(r, key_list,
                         &(struct key_entry){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
         }
@@ -158,7 +158,7 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
 static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
                          const struct mpq_generations *found, struct mpq_error *error)
 {
-    const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->floor_position));
+    const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->window_position));
     mpq_status status = read_file(r, key_list, found, error);
     for (uint32_t i = 0; i < found->count && found->list[i] <= last && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
@@ -186,7 +186,7 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     if (status != MPQ_OK)
         return status;
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
-    const uint64_t end = mpq_dedup_end_below(queue, 1, r->floor);
+    const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
     status = mpq_dedup_write_file(queue, 1, end, error);
     /* If the disk is full, delete the obsolete control file, which is larger than `keys`, and try
      * again. Replacing `keys` frees the old version of that file, which leaves room for the new

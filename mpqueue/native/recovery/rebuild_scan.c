@@ -1,4 +1,4 @@
-/* rebuild_scan.c - Scan every frame from the durable ack floor on during a rebuild.
+/* rebuild_scan.c - Scan every frame from the durable window start on during a rebuild.
  *
  * The durable watermark is the position up to which the log is known to have been flushed. A
  * segment's roll record stores its first sequence number and where the previous segment ended. To
@@ -16,11 +16,12 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "log/frame.h"
+#include "log/mark.h"
 #include "log/quarantine.h"
 #include "log/segment.h"
 #include "log/watermark.h"
 #include "ack/inflight.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/rebuild.h"
 
 /* Returns true if the scan can skip the body checksum of the frame at this position. That is the
@@ -47,7 +48,7 @@ static void set_state(struct mpq_rebuild_state *r, struct mpq_segment *segment, 
         return;
     struct mpq_frame *frame = (void *)(segment->base + offset);
     uint64_t now = mpq_load(*mpq_frame_state(frame));
-    if (MPQ_STATE_CODE(now) != code)
+    if (MPQ_STATE_CODE(now) != code && !(code == MPQ_READY && mpq_mark_code(now) != 0))
         mpq_store(*mpq_frame_state(frame), MPQ_STATE(MPQ_STATE_INC(now), code));
 }
 
@@ -119,7 +120,7 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 
 static bool settled_before(const struct mpq_rebuild_state *r, uint64_t seq)
 {
-    return seq < r->floor || mpq_is_acked(r->queue, seq);
+    return seq < r->window_start || mpq_is_acked(r->queue, seq);
 }
 
 static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info *info, bool item)
@@ -129,7 +130,6 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
     r->unsettled++;
     r->accounted++;
     r->unsettled_bytes += info->extent;
-    r->scheduled += (info->header.flags & MPQ_FLAG_DELAYED) != 0;
     if (item)
         r->report->items++;
     else
@@ -181,9 +181,9 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
 {
     uint64_t count = 0;
-    const uint64_t window = r->queue->initial_options.ack_window;
+    const uint64_t window = r->queue->initial_options.window_items;
     for (uint64_t seq = r->next; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
-        if (!settled_before(r, seq) || seq - r->floor >= window)
+        if (!settled_before(r, seq) || seq - r->window_start >= window)
             count++;
     r->accounted += count;
     if (!guaranteed)
@@ -252,6 +252,8 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
         }
     }
     count_frame(r, info, item);
+    if ((info->header.flags & MPQ_FLAG_DELAYED) != 0 || mpq_mark_code(info->header.state) != 0)
+        r->delayed_end = MPQ_POSITION(segment->generation, offset + info->extent);
     if (MPQ_POSITION(segment->generation, offset) >= r->durable)
         track_batch(r, segment, offset, info, item);
     r->next = seq + 1;
@@ -365,8 +367,8 @@ static void close_segment(struct mpq_rebuild_state *r, struct mpq_segment *segme
     uint64_t end = MPQ_SEGMENT_FIRST;
     if (r->last == segment->generation)
         end = r->end;
-    else if (segment->generation == MPQ_POSITION_GEN(r->floor_position))
-        end = mpq_max64(end, MPQ_POSITION_OFF(r->floor_position));
+    else if (segment->generation == MPQ_POSITION_GEN(r->window_position))
+        end = mpq_max64(end, MPQ_POSITION_OFF(r->window_position));
     if (end + MPQ_FRAME_HEADER > segment->bytes) {
         /* No further frame fits in the file. If the segment header does not match the file, the
          * file was truncated and the remaining items are missing. */
@@ -424,20 +426,39 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
+/* Returns the index of the segment at which to start if there is no valid cursor slot. Segments
+ * before the last detached one may have been reclaimed, so their absence is not a loss. */
+static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
+{
+    for (uint32_t i = found->count; i > 0; i--) {
+        struct mpq_roll roll;
+        const struct mpq_segment *segment = mpq_segment_map(r->queue, found->list[i - 1], NULL);
+        if (segment != NULL && mpq_roll_read(r->queue, segment, &roll) && roll.detached != 0)
+            return i;
+    }
+    return 0;
+}
+
 static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     const struct mpq_cursor_slot *head = (void *)r->slots[0];
+    const uint32_t first = r->valid != 0 ? 0 : first_in_ring(r, found);
     if (r->valid != 0) {
-        r->floor = head->floor;
-        r->floor_position = head->floor_position;
+        r->window_start = head->window_start;
+        r->window_position = head->window_position;
         r->durable = head->durable_position;
+        r->held_items = head->held_items;
+        r->releases = head->releases;
     } else {
-        r->floor = 1;
-        r->floor_position = MPQ_POSITION(found->count != 0 ? found->list[0] : 0, 0);
+        const uint64_t after = first != 0 ? found->list[first - 1] + 1 : 0;
+        r->window_start = 1;
+        r->window_position = MPQ_POSITION(first < found->count ? found->list[first] : after, 0);
     }
-    if (r->bounds.floor > r->floor) {
-        r->floor = r->bounds.floor;
-        r->floor_position = r->bounds.floor_position;
+    if (r->bounds.window_start >= r->window_start) {
+        r->window_start = r->bounds.window_start;
+        r->window_position = r->bounds.window_position;
+        r->held_items = r->bounds.held_items;
+        r->releases = r->bounds.releases;
     }
     /* The segments also record the durable watermark, and may have a newer value than the
      * cursor. */
@@ -453,11 +474,11 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         if (!mpq_roll_read(r->queue, segment, &roll))
             continue;
         r->durable = mpq_max64(r->durable, roll.durable_position);
-        if (r->valid == 0 && i == 0)
-            r->floor = roll.base_seq;
+        if (r->valid == 0 && i == first)
+            r->window_start = roll.base_seq;
     }
-    r->next = r->floor;
-    r->scanned = r->floor_position;
+    r->next = r->window_start;
+    r->scanned = r->window_position;
 }
 
 /* Returns true if all segment files have disappeared: none was found, although meta shows that a
@@ -465,7 +486,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
 static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
-    const uint64_t known = MPQ_POSITION_GEN(mpq_max64(r->durable, r->floor_position));
+    const uint64_t known = MPQ_POSITION_GEN(mpq_max64(r->durable, r->window_position));
     return r->last == 0 && !r->any_file && meta->generation_mark > MPQ_GENERATION_BLOCK &&
            known < meta->generation_mark - MPQ_GENERATION_BLOCK;
 }
@@ -496,7 +517,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     }
     if (r->valid != 0)
         settled = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.settled_items;
-    if (r->bounds.floor != 0)
+    if (r->bounds.window_start != 0)
         settled = mpq_max64(settled, r->bounds.settled);
     uint64_t count = 0;
     if ((r->valid != 0 || r->bounds.settled_known) && accepted > settled + r->accounted)
@@ -517,7 +538,7 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     r->unsettled += count;
     /* Advance r->next past `count` unsettled seqs. No seq beyond the ack window can be settled, so
      * the loop stops there and the remainder is added in one step, however large it is. */
-    const uint64_t window_end = r->floor + (uint64_t)r->queue->window_words * 32;
+    const uint64_t window_end = r->window_start + (uint64_t)r->queue->window_words * 32;
     for (; count != 0 && r->next < window_end; r->next++)
         count -= !settled_before(r, r->next);
     r->next += count;
@@ -606,19 +627,20 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     uint64_t ended = previous_end_seq(r, segment);
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
-    if (found->list[i] != MPQ_POSITION_GEN(r->floor_position) && ended > r->next) {
+    if (found->list[i] != MPQ_POSITION_GEN(r->window_position) && ended > r->next) {
         /* A power cut cannot remove a segment file, so items in a missing file count as lost rather
-         * than torn. However, if the ack floor is just before this segment, no file is missing. The
-         * missing items were then stored at the start of this segment, and may be torn. */
-        const bool here = r->last == 0 && r->floor_position == MPQ_POSITION(found->list[i] - 1, 0);
+         * than torn. However, if the window start is just before this segment, no file is missing.
+         * The missing items were then stored at the start of this segment, and may be torn. */
+        const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;
         r->missing_head |= missing && r->last == 0;
         /* A repair counts the missing files here. After a normal rebuild, the consumer counts them
          * when it reaches them. */
         if (missing && r->options->repair)
-            r->lost_segments += found->list[i] - (r->last == 0 ? MPQ_POSITION_GEN(r->floor_position)
-                                                               : found->list[i - 1] + 1);
+            r->lost_segments +=
+                found->list[i] -
+                (r->last == 0 ? MPQ_POSITION_GEN(r->window_position) : found->list[i - 1] + 1);
         r->next = ended;
     }
     const bool settled = r->next > next && r->unsettled == unsettled;
@@ -654,8 +676,10 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
 {
     mpq_status status = check_owner(r, found, error);
     init_scan(r, found);
+    if (status == MPQ_OK)
+        status = mpq_rebuild_held(r, found, error);
     uint32_t open = 0; /* index of the first segment that still needs close_segment() */
-    while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->floor_position))
+    while (open < found->count && found->list[open] < MPQ_POSITION_GEN(r->window_position))
         open++;
     for (uint32_t i = open; i < found->count && status == MPQ_OK; i++) {
         const uint64_t generation = found->list[i];
@@ -663,8 +687,8 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
         if (segment == NULL)
             continue;
         uint64_t offset = MPQ_SEGMENT_FIRST;
-        if (generation == MPQ_POSITION_GEN(r->floor_position))
-            offset = mpq_max64(offset, MPQ_POSITION_OFF(r->floor_position));
+        if (generation == MPQ_POSITION_GEN(r->window_position))
+            offset = mpq_max64(offset, MPQ_POSITION_OFF(r->window_position));
         r->any_file |=
             mpq_segment_header_check(r->queue, segment->base, segment->bytes, generation) == MPQ_OK;
         struct mpq_frame_info info;

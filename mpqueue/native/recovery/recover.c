@@ -26,8 +26,9 @@
 #include "log/segment_check.h"
 #include "producer/dedup_file.h"
 #include "ack/cursor.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 #include "recovery/rebuild.h"
+#include "recovery/sweep.h"
 #include "recovery/version.h"
 
 /* ---- temporary files */
@@ -108,7 +109,7 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
     const int fd = io->open(io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (fd < 0)
         return false; /* oldest_needed() reports any error. */
-    void *slot = io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window));
+    void *slot = io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     const struct mpq_cursor_slot *head = slot;
     bool ahead = false;
     for (int i = 0; i < 2 && slot != NULL; i++)
@@ -131,7 +132,7 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     const uint64_t active = MPQ_POSITION_GEN(tail.position);
-    if (consumer.floor > tail.next_seq || consumer.floor_position > tail.position ||
+    if (consumer.window_start > tail.next_seq || consumer.window_position > tail.position ||
         mpq_load(control->next_incarnation) > MPQ_INCARNATION_MAX / 2 ||
         cursor_is_ahead(queue, tail.next_seq))
         return false;
@@ -156,13 +157,17 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
 
 /* ---- reusing the control file */
 
+/* Returns the generation at which the ring starts. Sets *holds if the segments below the window
+ * start may have held items, according to the control file or either cursor slot. */
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
-                              mpq_status *status, struct mpq_error *error)
+                              bool *holds, mpq_status *status, struct mpq_error *error)
 {
-    uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position);
+    uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
     uint64_t newest = 0;
+    *holds = mpq_consumer_record_read(queue->control).held_items != 0 ||
+             mpq_load(queue->control->held_segments) != 0;
     uint8_t *slot =
-        queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window));
+        queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
     if (slot == NULL || (fd < 0 && errno != ENOENT))
         *status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -171,7 +176,8 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
         if (rc < 0)
             *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         const struct mpq_cursor_slot *head = (void *)slot;
-        oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->floor_position) : 0);
+        oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->window_position) : 0);
+        *holds |= rc == 0 && head->held_items != 0;
         /* Restore torn_items from the newest cursor slot. That value is up to date, because only a
          * rebuild changes it. */
         if (rc == 0 && head->number >= newest) {
@@ -184,16 +190,13 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     queue->io->free(queue->io, slot);
     /* Segments that were already reclaimed are not needed. */
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
-    uint64_t floor = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position);
-    if (previous_oldest <= mpq_max64(floor, 1))
-        oldest = mpq_max64(oldest, previous_oldest);
-    while (oldest < floor) { /* Find the lowest generation whose file exists. */
-        for (uint32_t i = 0; i < found->count; i++)
-            if (found->list[i] == oldest)
-                return oldest;
-        oldest++;
-    }
-    return mpq_max64(oldest, 1);
+    uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
+    if (previous_oldest <= mpq_max64(current, 1))
+        oldest = *holds ? previous_oldest : mpq_max64(oldest, previous_oldest);
+    for (uint32_t i = 0; i < found->count; i++) /* Find the lowest generation whose file exists. */
+        if (found->list[i] >= oldest && found->list[i] < current)
+            return found->list[i];
+    return mpq_max64(mpq_max64(oldest, current), 1);
 }
 
 static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *found,
@@ -234,10 +237,10 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
     struct mpq_control *control = queue->control;
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     uint64_t from = mpq_load(control->durable_position);
-    const uint64_t floor = mpq_consumer_record_read(control).floor_position;
-    if (from > tail.position || from < floor) {
-        from = floor;
-        mpq_store(control->durable_position, floor);
+    const uint64_t window_start = mpq_consumer_record_read(control).window_position;
+    if (from > tail.position || from < window_start) {
+        from = window_start;
+        mpq_store(control->durable_position, window_start);
     }
     const uint64_t oldest = mpq_load(control->oldest_generation);
     for (uint64_t generation = mpq_max64(MPQ_POSITION_GEN(from), oldest);
@@ -300,16 +303,25 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
 {
     struct mpq_control *control = queue->control;
     mpq_status status = MPQ_OK;
-    uint64_t oldest = oldest_needed(queue, found, &status, error);
-    if (status != MPQ_OK)
+    bool holds;
+    const uint64_t oldest = oldest_needed(queue, found, &holds, &status, error);
+    /* Leave it to the next consumer to read the marks and to free the segments without held items.
+     */
+    struct mpq_generations held = {.io = queue->io};
+    for (uint32_t i = 0; holds && i < found->count && found->list[i] < oldest; i++)
+        if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))
+            status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+    if (status != MPQ_OK) {
+        queue->io->free(queue->io, held.list);
         return status;
+    }
+    mpq_store(control->held_segments, held.count);
     mpq_store(control->files_stamp, mpq_files_stamp(queue));
     mpq_store(control->owner, 0);
     mpq_store(control->flush_owner, 0);
     mpq_store(control->consumer, 0);
     mpq_store(control->reserved_items, 0);
     mpq_store(control->reserved_bytes, 0);
-    mpq_store(control->delayed_in_place, 0);
     mpq_store(control->blocked_on_claim, 0);
     mpq_store(control->futex_fallback, 0);
     mpq_store(control->semaphore_device, 0);
@@ -340,7 +352,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     /* Keep the old segments if their deduplication keys cannot be saved. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
-        mpq_sweep_segments(queue, found, oldest);
+        mpq_sweep_segments(queue, found, &held, oldest);
+    queue->io->free(queue->io, held.list);
     return mpq_visible_is_durable(queue) ? rewrite_unsynced(queue, error) : MPQ_OK;
 }
 

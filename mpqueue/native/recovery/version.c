@@ -15,12 +15,13 @@
 #include "shm/handle.h"
 #include "shm/meta.h"
 #include "log/segment.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 
 /* Every header starts with these fields. */
 struct prefix {
     uint64_t magic;
     uint32_t version;
+    uint32_t bytes; /* meaningful only in a cursor slot */
 };
 
 /* The location and checksum of the headers in one kind of file. */
@@ -28,6 +29,7 @@ struct file_kind {
     uint64_t magic;
     uint64_t second_copy; /* offset of the header's second copy, or 0 if there is none */
     uint64_t hash_offset, hashed_bytes, hash_seed;
+    bool sized; /* The checksum covers prefix.bytes bytes, and hashed_bytes is the maximum. */
 };
 
 static uint32_t stated_version(const struct file_kind *kind, const uint8_t *header)
@@ -44,7 +46,11 @@ static bool checksum_is_valid(const struct file_kind *kind, uint8_t *header)
     uint64_t stored;
     memcpy(&stored, header + kind->hash_offset, sizeof stored);
     memset(header + kind->hash_offset, 0, sizeof stored);
-    return stored == mpq_xxh64(header, kind->hashed_bytes, kind->hash_seed);
+    struct prefix prefix;
+    memcpy(&prefix, header, sizeof prefix);
+    const uint64_t bytes =
+        kind->sized ? mpq_min64(prefix.bytes, kind->hashed_bytes) : kind->hashed_bytes;
+    return stored == mpq_xxh64(header, bytes, kind->hash_seed);
 }
 
 /* Returns the format version in the headers in `data` if it is newer than MPQ_FORMAT_VERSION and is
@@ -91,13 +97,14 @@ mpq_status mpq_versions_check(struct mpq_queue *queue, const struct mpq_generati
                               struct mpq_error *error)
 {
     const uint64_t identity = offsetof(struct mpq_control, identity_hash);
-    const uint64_t slot = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.ack_window);
+    const uint64_t slot = MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items);
     const uint64_t header = offsetof(struct mpq_segment_header, hash);
-    const struct file_kind control = {MPQ_CONTROL_MAGIC, 0, identity, identity, 0};
-    const struct file_kind cursor = {MPQ_CURSOR_MAGIC, slot, offsetof(struct mpq_cursor_slot, hash),
-                                     slot, queue->hash_seed};
-    const struct file_kind segment = {MPQ_SEGMENT_MAGIC, MPQ_SEGMENT_HEADER_B, header, header,
-                                      queue->hash_seed};
+    const struct file_kind control = {MPQ_CONTROL_MAGIC, 0, identity, identity, 0, false};
+    const struct file_kind cursor = {
+        MPQ_CURSOR_MAGIC, slot, offsetof(struct mpq_cursor_slot, hash), slot,
+        queue->hash_seed, true};
+    const struct file_kind segment = {
+        MPQ_SEGMENT_MAGIC, MPQ_SEGMENT_HEADER_B, header, header, queue->hash_seed, false};
     mpq_status status = check_file(queue, "control", &control, error);
     if (status == MPQ_OK)
         status = check_file(queue, "cursor", &cursor, error);

@@ -3,7 +3,7 @@
 #define MPQ_RECOVERY_VERSION_H
 
 #include "include/mpq.h"
-#include "recovery/generations.h"
+#include "log/generations.h"
 
 /* Fails with MPQ_FORMAT if control, the cursor or a segment has a newer format version. */
 mpq_status mpq_versions_check(struct mpq_queue *queue, const struct mpq_generations *found,

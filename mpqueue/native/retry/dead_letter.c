@@ -27,7 +27,6 @@
 #include "retry/requeue.h"
 
 #define RETRY_NS (1000 * MPQ_MS)
-#define WINDOW_MAX (1u << 22)
 #define SEGMENTS_MAX (MPQ_RING / 2)
 
 struct mpq_dead_letters {
@@ -58,19 +57,22 @@ static bool add_pending(struct mpq_consumer *consumer, uint64_t seq)
     struct mpq_dead_letters *dead = ensure_state(consumer);
     if (dead == NULL)
         return false;
-    if (dead->count == dead->capacity &&
-        !mpq_array_grow(io, &dead->pending, dead->count, &dead->capacity))
+    uint64_t *pending =
+        mpq_array_reserve(io, dead->pending, sizeof seq, dead->count, &dead->capacity);
+    if (pending == NULL)
         return false;
+    dead->pending = pending;
     dead->pending[dead->count++] = seq;
     return true;
 }
 
-bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq)
+bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (!add_pending(consumer, seq))
+    if (!add_pending(consumer, entry->seq))
         return false;
-    mpq_entry_of(consumer, seq)->state = MPQ_ENTRY_MOVING;
+    mpq_heap_remove(&consumer->ready, entry);
+    entry->state = MPQ_ENTRY_MOVING;
     consumer->moving++;
     return true;
 }
@@ -135,9 +137,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.interval_items = now.interval_items;
     args.options.max_members = now.max_members;
     args.options.file_mode = now.file_mode;
-    /* Give the dead-letter queue a large ack window. A redrive that selects only some dead letters
-     * keeps those that it passes over in flight, and they must fit in the window. */
-    args.options.ack_window = now.ack_window > WINDOW_MAX / 8 ? WINDOW_MAX : now.ack_window * 8;
+    args.options.window_items = now.window_items;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;
     status = queue->callbacks->open_child(&args, &call, &opened, error);

@@ -8,9 +8,9 @@
 
 #define MPQ_DEAD_LETTER_DIR "dead" /* relative to the queue directory */
 
-/* Schedules a scanned item that is not in flight to be moved to the dead-letter queue by
+/* Schedules a ready item to be moved to the dead-letter queue by
  * mpq_dead_letter_run(). Returns false if out of memory. */
-bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, uint64_t seq);
+bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
 /* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too

@@ -5,7 +5,6 @@
  * - A dead letter records the enqueue time, attempts, reason and failure history.
  * - A copy at the tail records the due time, attempts and failure history.
  * - A redriven item drops its attempts and history, unless it was parked.
- * - A dead letter that moves within the dead-letter queue keeps all of its entries.
  *
  * I1. A copy put by mpq_item_copy_put is durable on success, under every durability policy. */
 #include "retry/item_copy.h"
@@ -100,18 +99,6 @@ static void append_origin(struct mpq_item_copy *copy, const struct mpq_queue *fr
     (void)append(copy, MPQ_EXT_ORIGIN, origin, sizeof origin);
 }
 
-/* Copies a dead letter's whole extension and keeps the time at which it was dead-lettered. */
-static void copy_unchanged(struct mpq_item_copy *copy, const struct mpq_queue *from,
-                           const struct mpq_item *item, const uint8_t *ext)
-{
-    size_t length;
-    memcpy(copy->bytes, ext, item->ext_length);
-    copy->in.ext_length = (uint16_t)item->ext_length;
-    copy->in.enqueued_at = item->enqueued_at;
-    if (mpq_extension_find(ext, item->ext_length, MPQ_EXT_ORIGIN, &length) == NULL)
-        append_origin(copy, from, item);
-}
-
 /* Appends a history entry with the earliest and the latest known failure. */
 static void append_history(struct mpq_item_copy *copy, const struct inherited *inherited,
                            const struct mpq_failure *newer)
@@ -196,12 +183,8 @@ mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *i
         copy->ext_capacity = capacity;
         copy->in = (struct mpq_item_in){
             .body = copy->bytes + capacity, .length = item->length, .ext = copy->bytes};
-        if (args->target == MPQ_COPY_UNCHANGED) {
-            copy_unchanged(copy, from, item, ext);
-        } else {
-            inherit_entries(copy, ext, item->ext_length, &inherited);
-            append_metadata(copy, from, item, &inherited, args);
-        }
+        inherit_entries(copy, ext, item->ext_length, &inherited);
+        append_metadata(copy, from, item, &inherited, args);
     }
     io->free(io, ext);
     if (status != MPQ_OK) {

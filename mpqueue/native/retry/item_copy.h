@@ -8,7 +8,6 @@
 enum mpq_copy_target {
     MPQ_COPY_TO_DEAD_LETTERS, /* to dead/ */
     MPQ_COPY_TO_ORIGIN, /* from dead/ back to the original queue */
-    MPQ_COPY_UNCHANGED, /* from dead/ to the tail of dead/ */
     MPQ_COPY_TO_TAIL /* to the end of its own queue */
 };
 

@@ -10,25 +10,41 @@
 #include "ack/failure.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
+#include "retry/nack.h"
 
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
-    if (ns != 0 && !consumer->supervised)
-        mpq_timer_set(consumer, entry, ns);
+    /* mpq_process_deadlines() has normally reserved the memory, and has reported any failure. */
+    if (ns != 0 && !consumer->supervised &&
+        mpq_heap_reserve(consumer->queue->io, &consumer->leases))
+        mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
 }
 
-mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            struct mpq_error *error)
+static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    static const char reason[] = "the lease expired";
+    const uint64_t now = consumer->leases.count != 0 ? mpq_now(consumer) : 0;
+    while (mpq_heap_min(&consumer->leases) <= now) {
+        struct mpq_entry *entry = mpq_heap_top(&consumer->leases);
+        mpq_failure_add(consumer, entry->seq, reason, sizeof reason - 1);
+        const mpq_status status = mpq_entry_release(consumer, entry, true, 0, error);
+        if (status != MPQ_OK)
+            return status;
+        mpq_counter_add(consumer->queue->control->expired_leases, 1);
+    }
+    return mpq_heap_reserve(consumer->queue->io, &consumer->leases)
+               ? MPQ_OK
+               : mpq_fail_memory(consumer, error);
+}
+
+mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    static const char reason[] = "the lease expired";
-    mpq_failure_add(consumer, entry->seq, reason, sizeof reason - 1);
-    const mpq_status status = mpq_entry_release(consumer, entry, error);
-    if (status == MPQ_OK)
-        mpq_counter_add(consumer->queue->control->expired_leases, 1);
-    return status;
+    const mpq_status status = mpq_has_leases(consumer) ? expire_leases(consumer, error) : MPQ_OK;
+    return status == MPQ_OK && consumer->delays.count != 0 ? mpq_delays_expire(consumer, error)
+                                                           : status;
 }
 
 mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -38,8 +54,8 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (!mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
-    } else if (entry->timer != 0) {
-        mpq_timer_set(consumer, entry, ns);
+    } else if (entry->heap_index != 0) {
+        mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

@@ -5,12 +5,18 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Starts the lease of a delivery if lease_timeout is set and the consumer is not supervised.
- * Requires mpq_timers_init(). */
+/* Starts the lease of a delivery if lease_timeout is set and the consumer is not supervised. */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Records the expiry as a failure and makes the item ready for redelivery. */
-mpq_status mpq_lease_expire(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            struct mpq_error *error);
+/* Returns true if any item has a lease or is about to get one. */
+static inline bool mpq_has_leases(const struct mpq_consumer *consumer)
+{
+    return MPQ_UNLIKELY((consumer->leases.count |
+                         mpq_load(consumer->queue->control->lease_timeout_ns)) != 0);
+}
+
+/* Makes every item whose lease has expired or whose delay has ended ready for delivery. Call this
+ * before looking for an item to deliver. Returns MPQ_OK or MPQ_MEMORY. */
+mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

@@ -1,17 +1,11 @@
 /* redrive.c - Move dead letters back to their original queue.
  *
- * The consumer cannot read further than one ack window past the oldest unsettled dead letter. A
- * redrive that selects only some dead letters therefore moves the unselected ones to the tail of
- * the dead-letter queue, so that the window can advance.
- *
  * I1. Under every durability policy, copies are durable before their originals are acked. A crash
  *     in between leaves both the original and the copy, with the same item id.
  * I2. Copies are appended as one atomic batch and share one flush. */
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
-#include "producer/claim.h"
-#include "producer/put.h"
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
@@ -102,22 +96,12 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
     return mpq_flush(to, &unbounded, error);
 }
 
-static mpq_status send_to_tail(struct mpq_queue *queue, const struct copies *copies,
-                               uint32_t *count, struct mpq_error *error)
-{
-    static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
-    *count = mpq_batch_fit(queue, copies->in, copies->count);
-    const mpq_status status = mpq_put_copies(queue, copies->in, *count, MPQ_CLAIM_REQUEUE, error);
-    return status == MPQ_OK ? mpq_flush(queue, &unbounded, error) : status;
-}
-
 mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, const uint64_t *tokens,
                        uint32_t count, struct mpq_queue *to, const struct mpq_call *call,
                        uint32_t *moved, struct mpq_error *error)
 {
     struct mpq_queue *from = consumer->queue;
-    const struct mpq_copy_args args = {.target =
-                                           to == from ? MPQ_COPY_UNCHANGED : MPQ_COPY_TO_ORIGIN,
+    const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
                                        .max_attempts = mpq_load(to->control->max_attempts)};
     struct copies copies = {.count = 0};
     uint32_t stale;
@@ -127,8 +111,7 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
         return status;
     status = gather(consumer, seqs, tokens, count, &args, &copies, error);
     if (status == MPQ_OK)
-        status = to == from ? send_to_tail(to, &copies, moved, error)
-                            : send(to, &copies, call, moved, error);
+        status = send(to, &copies, call, moved, error);
     for (uint32_t i = 0; i < copies.count; i++)
         from->io->free(from->io, copies.items[i]);
     /* Ack the dead letters that were copied. If an ack is stale, that dead letter remains, and has
@@ -143,10 +126,13 @@ mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_
                             struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    if (mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token))
-        mpq_attempts_decrement(consumer, seq);
-    else
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+        mpq_attempts_refund(entry);
+        mpq_entry_store(consumer, entry);
+    } else {
         status = MPQ_STALE;
+    }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }

@@ -27,13 +27,13 @@ struct offsets {
 
 static struct offsets offsets_of(const struct mpq_options *options)
 {
-    const uint64_t ack_window = options->ack_window;
+    const uint64_t window_items = options->window_items;
     struct offsets at;
     at.members = MPQ_CONTROL_MEMBERS;
     at.ring = align_page(at.members + options->max_members * sizeof(struct mpq_member));
     at.window = align_page(at.ring + (uint64_t)MPQ_RING * sizeof(struct mpq_ring_entry));
-    at.attempts = align_page(at.window + ack_window / 32 * sizeof(struct mpq_window_word));
-    at.keys = align_page(at.attempts + ack_window * 8);
+    at.attempts = align_page(at.window + window_items / 32 * sizeof(struct mpq_window_word));
+    at.keys = align_page(at.attempts + window_items * 8);
     at.total = align_page(at.keys + mpq_dedup_table_bytes(options));
     return at;
 }
@@ -82,8 +82,8 @@ static void attach(struct mpq_queue *queue, struct mpq_control *control, uint64_
     queue->window = (void *)(base + at.window);
     queue->attempts = (void *)(base + at.attempts);
     queue->dedup = queue->initial_options.key_window != 0 ? (void *)(base + at.keys) : NULL;
-    queue->window_words = queue->initial_options.ack_window / 32;
-    const uint64_t window = queue->initial_options.ack_window;
+    queue->window_words = queue->initial_options.window_items / 32;
+    const uint64_t window = queue->initial_options.window_items;
     queue->window_mask = (window & (window - 1)) == 0 ? window - 1 : 0;
     mpq_guard_register(queue);
     queue->identity = control->identity_hash;
@@ -104,7 +104,7 @@ static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *met
     memcpy(head->boot_id, boot_id, sizeof head->boot_id);
     head->hash_seed = meta->hash_seed;
     head->segment_size = options->segment_size;
-    head->ack_window = options->ack_window;
+    head->window_items = options->window_items;
     head->max_members = options->max_members;
     head->members_offset = at.members;
     head->ring_offset = at.ring;
@@ -316,7 +316,6 @@ static inline struct mpq_tail_snapshot tail_half(const struct mpq_tail *half)
         .next_seq = atomic_load_explicit(&half->next_seq, memory_order_acquire),
         .items = atomic_load_explicit(&half->items, memory_order_acquire),
         .bytes = atomic_load_explicit(&half->bytes, memory_order_acquire),
-        .scheduled = atomic_load_explicit(&half->scheduled, memory_order_acquire),
     };
     return now;
 }
@@ -342,7 +341,7 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
         select = atomic_load_explicit(&control->tail_select, memory_order_acquire);
         load_half(&control->tail[select & 1].position, words, TAIL_WORDS);
     } while (mpq_load(control->tail_select) != select);
-    *now = (struct mpq_tail_snapshot){words[0], words[1], words[2], words[3], words[4]};
+    *now = (struct mpq_tail_snapshot){words[0], words[1], words[2], words[3]};
     return words[TAIL_WORDS - 1] == record_checksum(words, TAIL_WORDS - 1);
 }
 
@@ -392,8 +391,7 @@ uint64_t mpq_tail_position(const struct mpq_control *control)
 void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now)
 {
     uint64_t select = mpq_load(control->tail_select);
-    uint64_t words[TAIL_WORDS] = {now->position, now->next_seq,  now->items,
-                                  now->bytes,    now->scheduled, 0};
+    uint64_t words[TAIL_WORDS] = {now->position, now->next_seq, now->items, now->bytes, 0};
     /* Make the previous update of tail_select visible before overwriting the inactive half, so that
      * a reader that is still reading that half retries. */
     atomic_thread_fence(memory_order_release);
@@ -421,15 +419,16 @@ struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *
         /* SYNC consumer record: this acquire pairs with the release in
          * mpq_consumer_record_write. */
         select = atomic_load_explicit(&control->consumer_select, memory_order_acquire);
-        load_half(&control->consumer_record[select & 1].floor, words, CONSUMER_WORDS);
+        load_half(&control->consumer_record[select & 1].window_start, words, CONSUMER_WORDS);
     } while (mpq_load(control->consumer_select) != select);
     struct mpq_consumer_snapshot now = {
-        .floor = words[0],
-        .floor_position = words[1],
+        .window_start = words[0],
+        .window_position = words[1],
         .word_index = words[2],
         .word_value = words[3],
-        .scheduled = words[4],
-        .due = words[5],
+        .held_items = words[4],
+        .first_held = words[5],
+        .releases = words[6],
         .totals = {words[7], words[8], words[9], words[10], words[11], words[12], words[13],
                    words[14]},
     };
@@ -440,31 +439,21 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
 {
     uint64_t select = mpq_load(control->consumer_select);
     const struct mpq_totals *totals = &now->totals;
-    uint64_t words[CONSUMER_WORDS] = {now->floor,
-                                      now->floor_position,
-                                      now->word_index,
-                                      now->word_value,
-                                      now->scheduled,
-                                      now->due,
-                                      0,
-                                      totals->settled_items,
-                                      totals->settled_bytes,
-                                      totals->acked_items,
-                                      totals->gap_items,
-                                      totals->lost_items,
-                                      totals->lost_bytes,
-                                      totals->skipped_items,
-                                      totals->torn_items,
-                                      0};
+    uint64_t words[CONSUMER_WORDS] = {
+        now->window_start,     now->window_position,  now->word_index,    now->word_value,
+        now->held_items,       now->first_held,       now->releases,      totals->settled_items,
+        totals->settled_bytes, totals->acked_items,   totals->gap_items,  totals->lost_items,
+        totals->lost_bytes,    totals->skipped_items, totals->torn_items, 0};
     atomic_thread_fence(memory_order_release);
-    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);
+    store_half(&control->consumer_record[(select + 1) & 1].window_start, words, CONSUMER_WORDS);
     /* SYNC consumer record: this store commits the ack */
     atomic_store_explicit(&control->consumer_select, select + 1, memory_order_release);
 }
 
 bool mpq_consumer_record_is_valid(const struct mpq_control *control)
 {
-    return half_is_valid(&control->consumer_record[mpq_load(control->consumer_select) & 1].floor,
+    return half_is_valid(&control->consumer_record[mpq_load(control->consumer_select) & 1]
+                              .window_start,
                          CONSUMER_WORDS);
 }
 

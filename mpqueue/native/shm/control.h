@@ -5,11 +5,12 @@
 #include "shm/handle.h"
 
 struct mpq_tail_snapshot {
-    uint64_t position, next_seq, items, bytes, scheduled;
+    uint64_t position, next_seq, items, bytes;
 };
 
 struct mpq_consumer_snapshot {
-    uint64_t floor, floor_position, word_index, word_value, scheduled, due;
+    uint64_t window_start, window_position, word_index, word_value;
+    uint64_t held_items, first_held, releases;
     struct mpq_totals totals;
 };
 

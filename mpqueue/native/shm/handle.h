@@ -88,7 +88,7 @@ struct mpq_queue {
     _Atomic uint64_t *attempts;
     struct mpq_dedup_ring *dedup; /* NULL without key_window */
     uint32_t window_words;
-    uint64_t window_mask; /* ack_window - 1 where that is a power of two, else 0 */
+    uint64_t window_mask; /* window_items - 1 where that is a power of two, else 0 */
     uint64_t segment_size;
     /* The options at the time of opening. For options that can change, the control file has the
      * current values. */
@@ -130,6 +130,7 @@ struct mpq_queue {
     struct mpq_event_info event_info;
     uint64_t map_clock; /* counts lookups in `maps`; protected by `mutex` */
     void *control_buffer; /* the allocation that holds `control` during a rebuild in memory */
+    struct mpq_delay_index *delay_index; /* see queue/delay_index.c; protected by `mutex` */
     _Atomic uint32_t file_locks; /* the mpq_file_lock_kind of each lock that this handle holds */
 };
 

@@ -19,13 +19,19 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 
+/* Recovery upgrades a queue of an older version (see recovery/rebuild.c). */
+static bool is_readable(const struct mpq_meta_slot *slot)
+{
+    return slot->version >= 1 && slot->version <= MPQ_FORMAT_VERSION;
+}
+
 /* Returns false if a field is out of range, which counts as corruption even if the checksum
- * matches. A slot of another format version is accepted, so that the caller can report the
+ * matches. A slot of an unknown format version is accepted, so that the caller can report the
  * unsupported version instead. */
 static bool is_plausible(const struct mpq_meta_slot *slot)
 {
     struct mpq_error ignored;
-    return slot->version != MPQ_FORMAT_VERSION ||
+    return !is_readable(slot) ||
            (slot->epoch <= MPQ_INCARNATION_MAX / 2 && slot->seq_mark <= MPQ_SEQ_MAX &&
             slot->generation_mark <= MPQ_POSITION_GEN(UINT64_MAX) / 2 &&
             slot->keys_count <= MPQ_MAX_ENCRYPTION_KEYS &&
@@ -64,7 +70,7 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
             return mpq_fail_errno(error, "%s: cannot read the meta file", queue->path);
     const bool valid[2] = {slot_is_valid(&slots[0]), slot_is_valid(&slots[1])};
     for (int i = 0; i < 2; i++)
-        if (valid[i] && slots[i].version != MPQ_FORMAT_VERSION)
+        if (valid[i] && !is_readable(&slots[i]))
             return mpq_fail_version(queue, "meta", slots[i].version, error);
     if (!valid[0] && !valid[1]) {
         if (slots[0].magic != MPQ_META_MAGIC && slots[1].magic != MPQ_META_MAGIC)
@@ -257,6 +263,18 @@ mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
     if (error != NULL)
         error->os_errno = failed;
     return MPQ_POISONED;
+}
+
+mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
+                                  struct mpq_error *error)
+{
+    mpq_fail(error, MPQ_FLUSH_FAILED,
+             "%s: flushing the cursor failed: %s. Recently acked items may be delivered again "
+             "after a power failure. Close the queue in every process, then open it again",
+             queue->path, strerror(failed_errno));
+    if (error != NULL)
+        error->os_errno = failed_errno;
+    return MPQ_FLUSH_FAILED;
 }
 
 /* ---- high-water marks */

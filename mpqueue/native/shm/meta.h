@@ -39,6 +39,10 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
 
+/* Returns MPQ_FLUSH_FAILED for a failed attempt to make acks durable. */
+mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
+                                  struct mpq_error *error);
+
 /* Durably raises meta's upper bounds on sequence numbers (seq_mark) and segment generations
  * (generation_mark) to at least the given values. Callers raise them in large steps, so that the
  * meta file is rarely written. */

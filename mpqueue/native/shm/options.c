@@ -24,7 +24,7 @@ void mpq_options_default(struct mpq_options *options)
     options->durability = MPQ_DURABILITY_GROUP;
     options->interval_items = 1000;
     options->interval_ns = 100 * MPQ_MS;
-    options->ack_window = 32768;
+    options->window_items = 32768;
     options->ack_linger_ns = 10 * MPQ_MS;
     options->max_members = 1024;
     options->file_mode = 0600;
@@ -54,8 +54,8 @@ mpq_status mpq_options_check(const struct mpq_options *o, struct mpq_error *erro
     REQUIRE(o->durability <= MPQ_DURABILITY_SYNC,
             "durability must be sync, group, interval or none");
     REQUIRE(o->interval_items >= 1, "interval_items must be at least 1");
-    REQUIRE(o->ack_window >= 64 && o->ack_window <= (1u << 22) && o->ack_window % 64 == 0,
-            "ack_window must be a multiple of 64 from 64 to 4194304");
+    REQUIRE(o->window_items >= 64 && o->window_items <= (1u << 22) && o->window_items % 64 == 0,
+            "the size of the ack window must be a multiple of 64 from 64 to 4194304");
     REQUIRE(o->max_members >= 1 && o->max_members <= 65536, "max_members must be from 1 to 65536");
     REQUIRE(o->max_attempts <= 0xFFFF, "max_attempts must be from 1 to 65535, or none");
     REQUIRE(o->key_window <= (1u << 22), "key_window must be at most 4194304, or none");

@@ -1,6 +1,6 @@
-/* generations.h - List the segment files in the directory and remove obsolete ones. */
-#ifndef MPQ_RECOVERY_GENERATIONS_H
-#define MPQ_RECOVERY_GENERATIONS_H
+/* generations.h - List the segment files in the directory. */
+#ifndef MPQ_LOG_GENERATIONS_H
+#define MPQ_LOG_GENERATIONS_H
 
 #include "include/mpq.h"
 #include "base/io.h"
@@ -15,8 +15,8 @@ struct mpq_generations { /* generation numbers of the segment files, in ascendin
 mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations *found,
                                 struct mpq_error *error);
 
-/* Removes the segment files below `oldest`, except for up to keep_segments kept for reuse. */
-void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
-                        uint64_t oldest);
+/* Appends a generation. Returns false and sets `failed` if memory runs out. */
+bool mpq_generations_add(struct mpq_generations *set, uint64_t generation);
+bool mpq_generations_contain(const struct mpq_generations *set, uint64_t generation);
 
 #endif

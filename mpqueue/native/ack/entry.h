@@ -1,0 +1,40 @@
+/* entry.h - The consumer's in-memory record of one scanned item. */
+#ifndef MPQ_ACK_ENTRY_H
+#define MPQ_ACK_ENTRY_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+enum mpq_entry_state {
+    MPQ_ENTRY_NONE,
+    MPQ_ENTRY_IN_FLIGHT,
+    MPQ_ENTRY_READY,
+    MPQ_ENTRY_LOST, /* the first item of a corrupt range whose losses are still being counted */
+    MPQ_ENTRY_SETTLED,
+    MPQ_ENTRY_DELAYED,
+    MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
+};
+
+struct mpq_entry {
+    uint64_t seq;
+    uint64_t position;
+    uint32_t extent;
+    uint32_t token;
+    uint32_t heap_index; /* index in the heap of ready items, leases or delays, or 0 */
+    uint16_t attempts; /* includes the attempts before a move */
+    uint8_t state; /* enum mpq_entry_state */
+    bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
+    bool prefetched : 1; /* in flight, but the application has not received it yet */
+    bool confirmed : 1; /* see attempts.c */
+    bool marked : 1; /* The frame has a mark, which must be kept up to date. */
+    bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
+};
+_Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
+
+/* Returns true if the entry is not settled and, if `active` is true, not delayed either. */
+static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
+{
+    return entry->state != MPQ_ENTRY_SETTLED && !(active && entry->state == MPQ_ENTRY_DELAYED);
+}
+
+#endif

@@ -1,0 +1,61 @@
+/* heap.c - A binary min-heap of entries that can remove any of its entries.
+ *
+ * I1. nodes[entry->heap_index].entry is the entry, for every entry in the heap.
+ * I2. entry->heap_index is 0 if the entry is in no heap. */
+#include "ack/heap.h"
+
+#include "base/array.h"
+
+static void place(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node node)
+{
+    heap->nodes[index] = node;
+    node.entry->heap_index = index;
+}
+
+/* Inserts a node, starting at the vacant `index` and sifting up or down. */
+static void sift(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node node)
+{
+    const struct mpq_heap_node *nodes = heap->nodes;
+    for (; index > 1 && nodes[index / 2].key > node.key; index /= 2)
+        place(heap, index, nodes[index / 2]);
+    for (uint32_t child; index <= heap->count / 2; index = child) {
+        child = 2 * index;
+        if (child < heap->count && nodes[child + 1].key < nodes[child].key)
+            child++;
+        if (nodes[child].key >= node.key)
+            break;
+        place(heap, index, nodes[child]);
+    }
+    place(heap, index, node);
+}
+
+bool mpq_heap_reserve(mpq_io *io, struct mpq_heap *heap)
+{
+    const uint32_t used = heap->nodes != NULL ? heap->count + 1 : 0;
+    struct mpq_heap_node *nodes =
+        mpq_array_reserve(io, heap->nodes, sizeof *nodes, used, &heap->capacity);
+    if (nodes != NULL)
+        heap->nodes = nodes;
+    return nodes != NULL;
+}
+
+void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t key)
+{
+    const uint32_t index = entry->heap_index != 0 ? entry->heap_index : ++heap->count;
+    sift(heap, index, (struct mpq_heap_node){key, entry});
+}
+
+void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry)
+{
+    const uint32_t index = entry->heap_index;
+    const struct mpq_heap_node last = heap->nodes[heap->count--];
+    entry->heap_index = 0;
+    if (index <= heap->count)
+        sift(heap, index, last);
+}
+
+void mpq_heap_free(mpq_io *io, struct mpq_heap *heap)
+{
+    io->free(io, heap->nodes);
+    *heap = (struct mpq_heap){0};
+}

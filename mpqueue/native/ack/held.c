@@ -1,0 +1,362 @@
+/* held.c - Track the items that the ack window has passed although they are not settled.
+ *
+ * The ack window has a fixed size, so it cannot wait for an item that is slow, delayed or failing.
+ * Such an item gets a mark in its own frame, and its entry moves here. The item is not copied and
+ * needs no disk space, so holding it works even if the queue or the disk is full. Below the window
+ * start, an item is settled unless its mark says that it is held.
+ *
+ * Settling a marked item stores a mark with the next release number. The mark takes effect only
+ * when the consumer record or cursor slot in use has counted that release. The marks, the count of
+ * held items and the totals therefore agree after any crash.
+ *
+ * I1. A mark is stored before the consumer record that depends on it is committed.
+ * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
+ * I3. record.held_items is the number of unsettled entries here. If a new consumer finds fewer held
+ *     items, it reports the difference as lost (see held_load.c).
+ * I4. Every marked entry has a segment record with a mapping, so updating a mark cannot fail.
+ *
+ * The Spin model is tests/models/spin/held.pml. */
+#include "ack/held.h"
+
+#include <errno.h>
+#include <string.h>
+
+#include "base/array.h"
+#include "base/error.h"
+#include "base/linux.h"
+#include "shm/meta.h"
+#include "log/flush.h"
+#include "log/mark.h"
+#include "log/segment.h"
+#include "ack/inflight.h"
+
+/* The mappings' pages are released after this many uses. The kernel maps up to 64 KiB on a page
+ * fault, so small items add at most 64 MiB to the resident set. */
+#define READS_MAX 1024u
+#define HOST_PAGE_MAX 65536u /* msync needs alignment to the host's page size */
+
+/* ---- segments */
+
+/* Returns the index of the first segment whose generation is at least `generation`. */
+static uint32_t index_of_generation(const struct mpq_held *held, uint64_t generation)
+{
+    uint32_t low = 0, high = held->count;
+    while (low < high) {
+        const uint32_t middle = low + (high - low) / 2;
+        if (held->segments[middle].generation < generation)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation)
+{
+    struct mpq_held *held = &consumer->held;
+    const uint32_t index = index_of_generation(held, generation);
+    return index < held->count && held->segments[index].generation == generation
+               ? &held->segments[index]
+               : NULL;
+}
+
+struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
+                                              uint64_t seq, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_held *held = &consumer->held;
+    struct mpq_held_segment *segment = mpq_held_segment(consumer, generation);
+    if (segment != NULL)
+        return segment;
+    segment = mpq_array_reserve(consumer->queue->io, held->segments, sizeof *segment, held->count,
+                                &held->capacity);
+    if (segment == NULL) {
+        mpq_fail_memory(consumer, error);
+        return NULL;
+    }
+    held->segments = segment;
+    /* If the file is gone, its items are held without marks, and count as lost after a restart. */
+    struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
+    if (mapping == NULL && error->status != MPQ_CORRUPT)
+        return NULL;
+    if (mapping != NULL) /* Cache the epoch now, because reclamation rewrites the roll record. */
+        (void)mpq_segment_epoch(consumer->queue, mapping);
+    const uint32_t index = index_of_generation(held, generation);
+    segment += index;
+    memmove(segment + 1, segment, (held->count++ - index) * sizeof *segment);
+    *segment =
+        (struct mpq_held_segment){.generation = generation, .mapping = mapping, .first_seq = seq};
+    return segment;
+}
+
+void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_held *held = &consumer->held;
+    mpq_segment_release(segment->mapping);
+    consumer->queue->io->free(consumer->queue->io, segment->entries);
+    const struct mpq_held_segment *end = held->segments + --held->count;
+    memmove(segment, segment + 1, (size_t)(end - segment) * sizeof *segment);
+}
+
+void mpq_held_count_detached(struct mpq_consumer *consumer)
+{
+    struct mpq_control *control = consumer->queue->control;
+    struct mpq_held *held = &consumer->held;
+    const uint32_t count = index_of_generation(held, mpq_load(control->oldest_generation));
+    held->unfreed = false;
+    for (uint32_t i = 0; i < count; i++)
+        held->unfreed |= held->segments[i].items == 0;
+    atomic_store(&control->held_segments, count);
+}
+
+struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
+                                     struct mpq_held_segment *segment)
+{
+    struct mpq_held *held = &consumer->held;
+    /* log/segment.c limits the resident pages of the segments in the ring. */
+    if (segment->generation >= mpq_load(consumer->queue->control->oldest_generation))
+        return segment->mapping;
+    if (++held->reads == READS_MAX) {
+        held->reads = 0;
+        for (struct mpq_held_segment *at = held->segments; at < held->segments + held->count;
+             at++) {
+            if (at->touched && at->mapping != NULL)
+                mpq_release_pages(consumer->queue->io, at->mapping->base, at->mapping->bytes);
+            at->touched = false;
+        }
+    }
+    segment->touched = true;
+    return segment->mapping;
+}
+
+/* ---- marks */
+
+void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
+                    uint64_t position)
+{
+    const uint64_t offset = MPQ_POSITION_OFF(position);
+    segment->dirty_from = segment->dirty_to != 0 ? mpq_min64(segment->dirty_from, offset) : offset;
+    segment->dirty_to = mpq_max64(segment->dirty_to, offset + MPQ_FRAME_HEADER);
+    consumer->held.marks_end = mpq_max64(consumer->held.marks_end, position + 1);
+}
+
+void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_held_segment *segment = mpq_held_segment(consumer, MPQ_POSITION_GEN(position));
+    const struct mpq_segment *mapping = mpq_held_mapping(consumer, segment);
+    const uint64_t offset = MPQ_POSITION_OFF(position);
+    if (mapping == NULL || offset + MPQ_FRAME_HEADER > mapping->bytes)
+        return;
+    mpq_store(*mpq_frame_state((void *)(mapping->base + offset)), mark);
+    mpq_held_dirty(consumer, segment, position);
+}
+
+void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position)
+{
+    mpq_held_write(consumer, position, mpq_mark_settled(consumer->record.releases + 1));
+    mpq_held_segment(consumer, MPQ_POSITION_GEN(position))->last_release =
+        ++consumer->record.releases;
+    consumer->record_changed = consumer->cursor_dirty = true;
+}
+
+/* Takes the unsynced range of the first segment from *generation on that has one. Returns a
+ * reference to its mapping, or NULL if there is no such segment. */
+static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *generation,
+                                      uint64_t *from, uint64_t *to)
+{
+    struct mpq_held *held = &consumer->held;
+    struct mpq_segment *mapping = NULL;
+    mpq_mutex_lock(&consumer->mutex);
+    for (uint32_t i = index_of_generation(held, *generation); i < held->count; i++) {
+        struct mpq_held_segment *segment = &held->segments[i];
+        if (segment->dirty_to == 0 || segment->mapping == NULL)
+            continue;
+        *generation = segment->generation + 1;
+        *from = segment->dirty_from & ~(uint64_t)(HOST_PAGE_MAX - 1);
+        *to = segment->dirty_to;
+        segment->dirty_to = 0;
+        mapping = segment->mapping;
+        mpq_segment_retain(mapping);
+        break;
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    return mapping;
+}
+
+mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    mpq_mutex_lock(&consumer->mutex);
+    const bool unflushed = consumer->held.marks_end > mpq_load(queue->control->durable_position);
+    mpq_mutex_unlock(&consumer->mutex);
+    /* Under the policies `none` and `interval`, a held item may not be on disk yet. */
+    const mpq_status status = unflushed ? mpq_flush_now(queue, error) : MPQ_OK;
+    if (status != MPQ_OK)
+        return status;
+    uint64_t generation = 0, from, to;
+    struct mpq_segment *mapping;
+    while ((mapping = take_dirty(consumer, &generation, &from, &to)) != NULL) {
+        const int failed =
+            queue->io->msync(queue->io, mapping->base + from, to - from) != 0 ? errno : 0;
+        mpq_segment_release(mapping);
+        if (failed != 0) {
+            mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
+            return mpq_fail_acks_unsynced(queue, failed, error);
+        }
+    }
+    return MPQ_OK;
+}
+
+/* ---- entries */
+
+static void set_first_active(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    consumer->held.first_active = entry != NULL ? entry->seq : 0;
+    mpq_store(consumer->queue->control->active_held_position, entry != NULL ? entry->position : 0);
+}
+
+static void count_active(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
+                         const struct mpq_entry *entry, int by)
+{
+    struct mpq_held *held = &consumer->held;
+    segment->active += (uint32_t)by;
+    held->active += (uint64_t)(int64_t)by;
+    if (by > 0 && (held->first_active == 0 || entry->seq < held->first_active))
+        set_first_active(consumer, entry);
+    else if (by < 0 && entry->seq == held->first_active)
+        set_first_active(consumer, mpq_held_next(consumer, entry->seq, true));
+}
+
+static void update_heap_node(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    if (entry->heap_index != 0)
+        mpq_heap_of(consumer, entry)->nodes[entry->heap_index].entry = entry;
+}
+
+struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *from)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_held_segment *segment = mpq_held_segment(consumer, MPQ_POSITION_GEN(from->position));
+    const bool grows = segment->count == segment->capacity;
+    struct mpq_entry *entries =
+        mpq_array_reserve(consumer->queue->io, segment->entries, sizeof *entries, segment->count,
+                          &segment->capacity);
+    if (entries == NULL)
+        return NULL;
+    segment->entries = entries;
+    for (uint32_t i = 0; grows && i < segment->count; i++)
+        update_heap_node(consumer, &entries[i]);
+    struct mpq_entry *entry = &entries[segment->count++];
+    *entry = *from;
+    *from = (struct mpq_entry){.state = MPQ_ENTRY_NONE};
+    entry->held = true;
+    update_heap_node(consumer, entry);
+    segment->first_seq = entries[0].seq;
+    segment->items++;
+    segment->bytes += entry->extent;
+    if (consumer->record.held_items++ == 0)
+        consumer->record.first_held = entry->seq;
+    consumer->record_changed = true;
+    if (entry->state != MPQ_ENTRY_DELAYED)
+        count_active(consumer, segment, entry, 1);
+    return entry;
+}
+
+void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                     enum mpq_entry_state before)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_held_segment *segment =
+        mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position));
+    const int by = (int)mpq_entry_matches(entry, true) - (before != MPQ_ENTRY_DELAYED);
+    if (by != 0)
+        count_active(consumer, segment, entry, by);
+    if (entry->state != MPQ_ENTRY_SETTLED)
+        return;
+    segment->items--;
+    segment->bytes -= entry->extent;
+    consumer->record.held_items--;
+    if (segment->items == 0 &&
+        segment->generation < MPQ_POSITION_GEN(consumer->record.window_position))
+        consumer->held.emptied = true;
+    if (entry->seq == consumer->record.first_held) {
+        const struct mpq_entry *next = mpq_held_next(consumer, entry->seq, false);
+        consumer->record.first_held = next != NULL ? next->seq : 0;
+    }
+}
+
+/* Returns the index of the only segment that can contain `seq`. There must be a segment. */
+static uint32_t index_of_seq(const struct mpq_held *held, uint64_t seq)
+{
+    uint32_t low = 0, high = held->count - 1;
+    while (low < high) {
+        const uint32_t middle = high - (high - low) / 2;
+        if (held->segments[middle].first_seq <= seq)
+            low = middle;
+        else
+            high = middle - 1;
+    }
+    return low;
+}
+
+/* Returns the index of the segment's first entry whose seq is at least `seq`. */
+static uint32_t index_in_segment(const struct mpq_held_segment *segment, uint64_t seq)
+{
+    uint32_t low = 0, high = segment->count;
+    while (low < high) {
+        const uint32_t middle = low + (high - low) / 2;
+        if (segment->entries[middle].seq < seq)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
+{
+    const struct mpq_held *held = &consumer->held;
+    if (held->count == 0)
+        return NULL;
+    const struct mpq_held_segment *segment = &held->segments[index_of_seq(held, seq)];
+    const uint32_t index = index_in_segment(segment, seq);
+    return index < segment->count && segment->entries[index].seq == seq ? &segment->entries[index]
+                                                                        : NULL;
+}
+
+struct mpq_entry *mpq_held_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
+{
+    const struct mpq_held *held = &consumer->held;
+    if ((active ? held->active : consumer->record.held_items) == 0)
+        return NULL;
+    seq = mpq_max64(seq, active ? held->first_active : consumer->record.first_held);
+    for (uint32_t i = index_of_seq(held, seq); i < held->count; i++) {
+        const struct mpq_held_segment *segment = &held->segments[i];
+        if ((active ? segment->active : segment->items) == 0)
+            continue;
+        for (uint32_t k = index_in_segment(segment, seq); k < segment->count; k++)
+            if (mpq_entry_matches(&segment->entries[k], active))
+                return &segment->entries[k];
+    }
+    return NULL;
+}
+
+void mpq_held_unmap(struct mpq_consumer *consumer)
+{
+    for (uint32_t i = 0; i < consumer->held.count; i++) {
+        mpq_segment_release(consumer->held.segments[i].mapping);
+        consumer->held.segments[i].mapping = NULL;
+    }
+}
+
+void mpq_held_free(struct mpq_consumer *consumer)
+{
+    mpq_io *io = consumer->queue->io;
+    mpq_held_unmap(consumer);
+    for (uint32_t i = 0; i < consumer->held.count; i++)
+        io->free(io, consumer->held.segments[i].entries);
+    io->free(io, consumer->held.segments);
+    consumer->held = (struct mpq_held){0};
+}

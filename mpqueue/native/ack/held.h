@@ -1,0 +1,82 @@
+/* held.h - The items that the ack window has passed although they are not settled. Unless noted,
+ * the caller holds consumer->mutex. */
+#ifndef MPQ_ACK_HELD_H
+#define MPQ_ACK_HELD_H
+
+#include "include/mpq.h"
+#include "ack/entry.h"
+
+struct mpq_held_segment { /* a segment that has marks */
+    uint64_t generation;
+    struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
+    uint64_t first_seq; /* No entry of this segment has a lower seq. */
+    struct mpq_entry *entries; /* in seq order; settled entries remain until the segment is freed */
+    uint32_t count, capacity;
+    uint32_t items,
+        active; /* entries that are not settled, and those of them that are not delayed */
+    uint64_t bytes; /* total extent of the unsettled entries */
+    uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
+    uint64_t last_release; /* the highest release number in this segment */
+    uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 */
+    bool touched; /* Pages of `mapping` may have been added to the resident set. */
+};
+
+struct mpq_held {
+    struct mpq_held_segment *segments; /* in generation order */
+    uint32_t count, capacity;
+    uint64_t active; /* sum over the segments */
+    uint64_t first_active; /* the lowest seq of a held entry that is not delayed, or 0 */
+    uint64_t marks_end; /* All marks are below this position. */
+    uint32_t reads; /* uses of the mappings since their pages were last released */
+    bool emptied; /* A segment below the ack window has lost its last held item. */
+    bool unfreed; /* Reclamation had to leave such a segment in place. */
+};
+
+/* Returns the record of a segment, or NULL. The pointer is valid until a record is added or
+ * removed. */
+struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
+
+/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` is the seq of
+ * any item in the segment, or if it has none, of any item up to the next segment. */
+struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
+                                              uint64_t seq, struct mpq_error *error);
+void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
+
+/* Updates control->held_segments and `unfreed`. */
+void mpq_held_count_detached(struct mpq_consumer *consumer);
+
+/* Returns the segment's mapping for reading, and keeps the resident set of these mappings small. */
+struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
+                                     struct mpq_held_segment *segment);
+
+/* Includes the frame at `position` in the next sync of the marks. */
+void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
+                    uint64_t position);
+
+/* Stores a mark in the frame at `position`. Its segment must have a record. */
+void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
+
+/* Stores a mark with the next release number. The next commit makes it take effect. */
+void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position);
+
+/* Moves a marked entry here. Its seq must be higher than that of every held entry. Returns the new
+ * location of the entry, or NULL if out of memory. */
+struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *entry);
+
+/* Updates the counts after the state of a held entry has changed from `before`. */
+void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entry,
+                     enum mpq_entry_state before);
+
+struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
+
+/* Like mpq_entry_next(), but considers only held entries. */
+struct mpq_entry *mpq_held_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
+
+/* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
+mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
+
+/* Releases the mappings. The entries remain until mpq_held_free(). */
+void mpq_held_unmap(struct mpq_consumer *consumer);
+void mpq_held_free(struct mpq_consumer *consumer);
+
+#endif

@@ -1,0 +1,149 @@
+/* held_load.c - Find the held items that previous consumers left, by reading the marks of all
+ * frames below the window start.
+ *
+ * I1. A release that the consumer record has not counted is undone before any new release is
+ * counted. I2. The previous consumer may have died before it synced its marks, so the next cursor
+ * write syncs every mark that is found here. I3. Each held item that the record counts is either
+ * found or reported as lost. */
+#include "ack/held_load.h"
+
+#include "base/linux.h"
+#include "log/generations.h"
+#include "log/mark.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
+#include "ack/attempts.h"
+#include "ack/corruption.h"
+#include "ack/inflight.h"
+#include "ack/timer.h"
+
+static struct mpq_frame_walk walk_below_window(const struct mpq_consumer *consumer,
+                                               const struct mpq_segment *mapping)
+{
+    const uint64_t end = consumer->record.window_position;
+    return (struct mpq_frame_walk){
+        .segment = mapping,
+        .limit = mapping->generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
+}
+
+static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_result *item,
+                            uint64_t position, struct mpq_error *error)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const struct mpq_frame *header = &item->frame.header;
+    /* The extension is covered by the body checksum. If that is wrong, the item becomes ready, and
+     * its delivery reports the loss. */
+    const bool intact =
+        header->ext_length == 0 || mpq_body_is_valid(queue, item->segment, item->offset, header);
+    uint64_t deadline = 0;
+    if (intact) {
+        mpq_attempts_read(queue, item);
+        deadline = mpq_delay_deadline(consumer, item->segment, item->offset, header);
+    }
+    struct mpq_entry found = mpq_entry_from_frame(item, position, MPQ_ENTRY_READY);
+    if (!mpq_heap_reserve(queue->io, deadline != 0 ? &consumer->delays : &consumer->ready))
+        return mpq_fail_memory(consumer, error);
+    if (deadline != 0)
+        mpq_delay_begin(consumer, &found, deadline);
+    else
+        mpq_heap_set(&consumer->ready, &found, found.seq);
+    return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
+}
+
+/* Loads the segment's held items and advances *next_seq past them. */
+static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
+                               uint64_t *next_seq, struct mpq_error *error)
+{
+    struct mpq_frame_walk walk = walk_below_window(consumer, segment->mapping);
+    mpq_status status = MPQ_OK;
+    while (status == MPQ_OK && mpq_frame_walk_next(consumer->queue, &walk)) {
+        const struct mpq_frame *header = &walk.frame.header;
+        const struct mpq_mark mark = mpq_mark_decode(header->state);
+        const uint64_t position = MPQ_POSITION(segment->generation, walk.offset);
+        if (!mark.present || header->seq < *next_seq ||
+            header->seq >= consumer->record.window_start)
+            continue;
+        mpq_held_dirty(consumer, segment, position);
+        if (!mpq_mark_is_held(header->state, consumer->record.releases)) {
+            segment->last_release = mpq_max64(segment->last_release, mark.release);
+            continue;
+        }
+        if (mark.release != 0)
+            mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
+        struct mpq_scan_result item = {.segment = segment->mapping,
+                                       .offset = walk.offset,
+                                       .frame = walk.frame,
+                                       .marked = true};
+        status = load_item(consumer, &item, position, error);
+        *next_seq = header->seq + 1;
+    }
+    return status;
+}
+
+/* Counts `items` held items as lost, and quarantines the corrupt data that may have contained them.
+ */
+static void report_missing(struct mpq_consumer *consumer, uint64_t items)
+{
+    struct mpq_queue *queue = consumer->queue;
+    uint64_t position = 0;
+    for (uint32_t i = 0; i < consumer->held.count; i++) {
+        struct mpq_segment *mapping = consumer->held.segments[i].mapping;
+        if (mapping == NULL)
+            continue;
+        struct mpq_frame_walk walk = walk_below_window(consumer, mapping);
+        while (mpq_frame_walk_next(queue, &walk))
+            ;
+        if (walk.corrupt_to == 0)
+            continue;
+        mpq_quarantine(queue, mapping, walk.corrupt_from, walk.corrupt_to);
+        mpq_segment_mark_corrupt(queue, mapping->generation);
+        position = position != 0 ? position : MPQ_POSITION(mapping->generation, walk.corrupt_from);
+    }
+    if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
+        mpq_counter_add(queue->control->lost_segments, 1);
+    consumer->record.totals.lost_items += items;
+    consumer->record.totals.settled_items += items;
+    struct mpq_error error;
+    (void)mpq_report_corruption(consumer, MPQ_POSITION_GEN(position), MPQ_POSITION_OFF(position),
+                                items, 0, &error);
+    mpq_defer_error_locked(consumer, &error);
+}
+
+mpq_status mpq_held_load(struct mpq_consumer *consumer, bool *recount, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_consumer_snapshot *record = &consumer->record;
+    const uint64_t expected = record->held_items;
+    const bool read_marks = expected != 0 || consumer->slot_releases[0] != record->releases ||
+                            consumer->slot_releases[1] != record->releases;
+    if (!read_marks && mpq_load(queue->control->held_segments) == 0)
+        return MPQ_OK;
+    struct mpq_generations found;
+    mpq_status status = mpq_generations_list(queue, &found, error);
+    record->held_items = record->first_held = 0;
+    uint64_t next_seq = 0;
+    for (uint32_t i = 0; i < found.count && status == MPQ_OK; i++) {
+        const uint64_t generation = found.list[i];
+        if (MPQ_POSITION(generation, MPQ_SEGMENT_FIRST) >= record->window_position ||
+            mpq_ring_is_kept(queue, generation))
+            continue;
+        struct mpq_held_segment *segment =
+            mpq_held_segment_add(consumer, generation, next_seq, error);
+        if (segment == NULL) {
+            status = error->status;
+        } else if (read_marks && segment->mapping != NULL) {
+            status = load_segment(consumer, segment, &next_seq, error);
+            mpq_release_pages(queue->io, segment->mapping->base, segment->mapping->bytes);
+        }
+    }
+    queue->io->free(queue->io, found.list);
+    if (status != MPQ_OK)
+        return status;
+    mpq_held_count_detached(consumer);
+    consumer->held.emptied = consumer->held.unfreed;
+    if (record->held_items < expected)
+        report_missing(consumer, expected - record->held_items);
+    *recount |= record->held_items != expected;
+    return MPQ_OK;
+}

@@ -1,0 +1,30 @@
+/* window.h - Add entries to the ack window and advance it. The caller holds consumer->mutex. */
+#ifndef MPQ_ACK_WINDOW_H
+#define MPQ_ACK_WINDOW_H
+
+#include "include/mpq.h"
+#include "ack/inflight.h"
+#include "ack/reread.h"
+
+/* Prepares the ack window for an entry of `seq`, the next item of the scan, at `position`. */
+static inline void mpq_window_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
+{
+    if (consumer->record.window_start == consumer->read_seq) {
+        /* The window is empty, so it starts at this frame, even if that skips some seqs. */
+        consumer->record.window_start = seq;
+        consumer->record.window_position = position;
+        consumer->record_changed = true;
+    }
+}
+
+/* Creates the entry for the frame at the read position, and moves the read position past it. */
+struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
+                                    const struct mpq_scan_result *frame,
+                                    enum mpq_entry_state state);
+
+/* Moves the window start past the items that are settled or should be held, until the window is
+ * empty or covers `seq`. Pass 0 if no particular seq is needed. Fails if an item cannot be held.
+ * The caller must commit the consumer record before it settles another item. */
+mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error);
+
+#endif

@@ -1,0 +1,233 @@
+/* delay_index.c - Count the delayed items that no consumer is tracking.
+ *
+ * An item becomes ready when time passes, without any process acting on it, so a shared counter
+ * cannot be exact. A live consumer publishes the count for the items that it has scanned. For the
+ * other items, each handle keeps an index of the due times that it has read from the frames. A
+ * frame is read once, and the index is searched only after its earliest due time has passed.
+ *
+ * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
+ * below its read position. The index is discarded whenever the consumer changes. I2. Every
+ * unsettled frame from `from` up to `ready_from` is in the index. */
+#include "queue/delay_index.h"
+
+#include "base/array.h"
+#include "shm/member.h"
+#include "shm/sigbus.h"
+#include "log/frame.h"
+#include "log/generations.h"
+#include "log/mark.h"
+#include "log/segment.h"
+#include "ack/inflight.h"
+
+struct delayed_frame {
+    uint64_t position, due;
+};
+
+struct mpq_delay_index {
+    uint64_t epoch, holder, consumer_opens; /* The index is valid while these stay the same. */
+    struct mpq_generations files; /* lists the detached segments, if there is no consumer */
+    uint64_t indexed; /* the position up to which the frames have been read */
+    uint64_t ready_from;
+    struct delayed_frame *frames; /* in position order; those before `first` are obsolete */
+    uint32_t first, count, capacity;
+    uint64_t checked_at, next_due; /* No frame is due from checked_at until next_due. */
+};
+
+struct pass {
+    struct mpq_queue *queue;
+    const struct mpq_consumer_snapshot *consumer;
+    struct mpq_delay_index *index;
+    uint64_t now, ready_since;
+};
+
+/* ---- reading frames */
+
+static bool is_unsettled(const struct pass *pass, const struct mpq_frame_info *frame)
+{
+    if (frame->header.seq < pass->consumer->window_start)
+        return mpq_mark_is_held(frame->header.state, pass->consumer->releases);
+    return frame->code != MPQ_GAP && !mpq_is_acked(pass->queue, frame->header.seq);
+}
+
+/* Returns the first generation from `generation` on that may have unsettled items. */
+static uint64_t next_generation(const struct pass *pass, uint64_t generation)
+{
+    const uint64_t oldest = mpq_load(pass->queue->control->oldest_generation);
+    const struct mpq_generations *files = &pass->index->files;
+    for (uint32_t i = 0; generation < oldest && i < files->count && files->list[i] < oldest; i++)
+        if (files->list[i] >= generation && !mpq_ring_is_kept(pass->queue, files->list[i]))
+            return files->list[i];
+    return mpq_max64(generation, oldest);
+}
+
+/* Calls `visit` for the unsettled frames from `position` up to `end`, until it returns false.
+ * Returns the position at which the pass stopped. */
+static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
+                             bool (*visit)(struct pass *pass, const struct mpq_frame_walk *walk))
+{
+    /* The limit on segments keeps a corrupt position from making this loop run almost forever. */
+    for (uint32_t segments = 0; position < end && segments < MPQ_RING; segments++) {
+        const uint64_t generation = next_generation(pass, MPQ_POSITION_GEN(position));
+        position = mpq_max64(position, MPQ_POSITION(generation, 0));
+        struct mpq_frame_walk walk = {
+            .segment = position < end ? mpq_segment_map(pass->queue, generation, NULL) : NULL,
+            .next = MPQ_POSITION_OFF(position),
+            .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
+        while (walk.segment != NULL && mpq_frame_walk_next(pass->queue, &walk))
+            if (is_unsettled(pass, &walk.frame) && !visit(pass, &walk))
+                return MPQ_POSITION(generation, walk.offset);
+        position = mpq_min64(MPQ_POSITION(generation + 1, 0), end);
+    }
+    return position;
+}
+
+/* Returns true if the frame will have a due time that its producer may not have written yet. */
+static bool is_being_delayed(const struct mpq_frame_info *frame)
+{
+    return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;
+}
+
+static bool add_if_delayed(struct pass *pass, const struct mpq_frame_walk *walk)
+{
+    struct mpq_delay_index *index = pass->index;
+    if (is_being_delayed(&walk->frame))
+        return mpq_member_is_dead(pass->queue, MPQ_STATE_INC(walk->frame.header.state));
+    const uint64_t due = mpq_frame_due(walk->segment, walk->offset, &walk->frame.header);
+    if (due <= pass->now)
+        return true;
+    struct delayed_frame *frames = mpq_array_reserve(pass->queue->io, index->frames, sizeof *frames,
+                                                     index->count, &index->capacity);
+    if (frames == NULL)
+        return false;
+    index->frames = frames;
+    frames[index->count++] =
+        (struct delayed_frame){MPQ_POSITION(walk->segment->generation, walk->offset), due};
+    index->next_due = mpq_min64(index->next_due, due);
+    return true;
+}
+
+static bool skip_if_delayed(struct pass *pass, const struct mpq_frame_walk *walk)
+{
+    if (is_being_delayed(&walk->frame))
+        return false;
+    const uint64_t due = mpq_frame_due(walk->segment, walk->offset, &walk->frame.header);
+    if (due > pass->now)
+        return true;
+    pass->ready_since = due != 0 ? due : walk->frame.header.enqueued_at;
+    return false;
+}
+
+/* ---- maintaining the index */
+
+static void clear(mpq_io *io, struct mpq_delay_index *index)
+{
+    io->free(io, index->files.list);
+    io->free(io, index->frames);
+    *index = (struct mpq_delay_index){.next_due = UINT64_MAX};
+}
+
+/* Discards the index unless it is still valid. Returns false if the segments cannot be listed. */
+static bool validate(struct pass *pass, uint64_t holder)
+{
+    const struct mpq_control *control = pass->queue->control;
+    struct mpq_delay_index *index = pass->index;
+    const uint64_t opens = mpq_load(control->consumer_opens);
+    if (index->epoch == control->epoch && index->holder == holder &&
+        index->consumer_opens == opens && index->checked_at <= pass->now)
+        return true;
+    clear(pass->queue->io, index);
+    if (holder == 0 && pass->consumer->held_items != 0 &&
+        mpq_generations_list(pass->queue, &index->files, NULL) != MPQ_OK)
+        return false;
+    index->epoch = control->epoch;
+    index->holder = holder;
+    index->consumer_opens = opens;
+    return true;
+}
+
+/* Removes the frames below position `from` and the frames that are due. */
+static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
+{
+    while (index->first < index->count && index->frames[index->first].position < from)
+        index->first++;
+    index->checked_at = now;
+    if (now < index->next_due && index->first <= index->count / 2)
+        return;
+    uint32_t kept = 0;
+    index->next_due = UINT64_MAX;
+    for (uint32_t i = index->first; i < index->count; i++) {
+        const struct delayed_frame frame = index->frames[i];
+        if (frame.due <= now) {
+            index->ready_from = mpq_min64(index->ready_from, frame.position);
+            continue;
+        }
+        index->next_due = mpq_min64(index->next_due, frame.due);
+        index->frames[kept++] = frame;
+    }
+    index->first = 0;
+    index->count = kept;
+}
+
+/* Finds when the first scanned item that is ready or in flight became ready. */
+static void check_scanned(struct pass *pass, uint64_t read_position)
+{
+    uint64_t position = mpq_load(pass->queue->control->active_held_position);
+    if (position == 0 && pass->consumer->window_position < read_position)
+        position =
+            pass->consumer->window_position; /* The window start never stays at a delayed item. */
+    struct mpq_frame_walk walk = {
+        .segment =
+            position != 0 ? mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL) : NULL,
+        .next = MPQ_POSITION_OFF(position),
+        .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
+    if (walk.segment != NULL && mpq_frame_walk_next(pass->queue, &walk) &&
+        skip_if_delayed(pass, &walk))
+        pass->ready_since = pass->now; /* The due time in a mark is rounded up. */
+}
+
+static uint64_t summarize(struct pass *pass, uint64_t holder)
+{
+    const struct mpq_control *control = pass->queue->control;
+    struct mpq_delay_index *index = pass->index;
+    uint64_t from = pass->consumer->held_items != 0 ? 0 : pass->consumer->window_position;
+    if (holder != 0)
+        from = mpq_max64(pass->consumer->window_position, mpq_load(control->read_position));
+    /* Read the tail first. A put raises delayed_end before it advances the tail. */
+    const uint64_t tail = mpq_tail_position(control);
+    const uint64_t end = mpq_min64(tail, atomic_load(&control->delayed_end));
+    trim(index, from, pass->now);
+    const uint64_t start = mpq_max64(index->indexed, from);
+    const uint64_t stopped = visit_frames(pass, start, end, add_if_delayed);
+    index->indexed = stopped >= end ? mpq_max64(stopped, tail) : stopped;
+    if (holder != 0)
+        check_scanned(pass, from);
+    if (pass->ready_since == 0)
+        index->ready_from =
+            visit_frames(pass, mpq_max64(index->ready_from, from), index->indexed, skip_if_delayed);
+    return index->count - index->first + (holder != 0 ? mpq_load(control->delayed_items) : 0);
+}
+
+struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
+                                              const struct mpq_consumer_snapshot *consumer,
+                                              uint64_t holder)
+{
+    mpq_io *io = queue->io;
+    struct mpq_delay_summary summary = {0};
+    mpq_guarded_lock(queue);
+    if (queue->delay_index == NULL)
+        queue->delay_index = io->alloc(io, sizeof *queue->delay_index);
+    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0};
+    if (pass.index != NULL && validate(&pass, holder)) {
+        summary.delayed = summarize(&pass, holder);
+        summary.ready_since = pass.ready_since;
+    }
+    mpq_guarded_unlock(queue);
+    return summary;
+}
+
+void mpq_delay_index_free(struct mpq_queue *queue)
+{
+    if (queue->delay_index != NULL)
+        clear(queue->io, queue->delay_index);
+    queue->io->free(queue->io, queue->delay_index);
+}

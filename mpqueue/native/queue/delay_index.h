@@ -1,0 +1,20 @@
+/* delay_index.h - Count the delayed items that no consumer is tracking. */
+#ifndef MPQ_QUEUE_DELAY_INDEX_H
+#define MPQ_QUEUE_DELAY_INDEX_H
+
+#include "shm/control.h"
+
+struct mpq_delay_summary {
+    uint64_t delayed; /* number of items whose due time has not come */
+    uint64_t
+        ready_since; /* when the first other unsettled item became ready, in ns since 1970, or 0 */
+};
+
+/* Summarizes the unsettled items, using `consumer` as the consumer record. `holder` is the
+ * incarnation of the live consumer, or 0. The caller has armed a SIGBUS guard and holds no lock. */
+struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
+                                              const struct mpq_consumer_snapshot *consumer,
+                                              uint64_t holder);
+void mpq_delay_index_free(struct mpq_queue *queue);
+
+#endif

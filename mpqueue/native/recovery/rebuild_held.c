@@ -1,0 +1,122 @@
+/* rebuild_held.c - Count the held items below the window start during a rebuild.
+ *
+ * The cursor slot says how many items are held, and the marks say which ones (see ack/held.c).
+ *
+ * I1. A segment that may contain a held item is not removed.
+ * I2. Held items that cannot be found still count as unsettled, so that the consumer reports the
+ * loss. During a repair, this step counts them as lost instead. I3. Without a valid cursor slot,
+ * the marks alone decide which items are held. */
+#include "base/error.h"
+#include "log/frame.h"
+#include "log/mark.h"
+#include "log/quarantine.h"
+#include "log/segment.h"
+#include "recovery/rebuild.h"
+
+static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
+                       uint64_t to)
+{
+    r->report->quarantined++;
+    if (!r->options->dry_run)
+        mpq_quarantine(r->queue, segment, from, to);
+}
+
+static struct mpq_frame_walk walk_below_window(const struct mpq_rebuild_state *r,
+                                               const struct mpq_segment *segment)
+{
+    const bool last = segment->generation == MPQ_POSITION_GEN(r->window_position);
+    return (struct mpq_frame_walk){
+        .segment = segment, .limit = last ? MPQ_POSITION_OFF(r->window_position) : UINT64_MAX};
+}
+
+/* Quarantines a held item with a corrupt body and settles its mark. The item then counts as
+ * missing. */
+static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                          const struct mpq_frame_walk *walk, struct mpq_error *error)
+{
+    mpq_io *io = r->queue->io;
+    quarantine(r, segment, walk->offset, walk->next);
+    r->lost_bytes += walk->frame.extent;
+    if (r->options->dry_run)
+        return MPQ_OK;
+    mpq_store(*mpq_frame_state((void *)(segment->base + walk->offset)), mpq_mark_settled(0));
+    return io->msync(io, segment->base, walk->next) == 0
+               ? MPQ_OK
+               : mpq_fail_errno(error, "%s: cannot flush segment %llu", r->queue->path,
+                                (unsigned long long)segment->generation);
+}
+
+static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment,
+                               struct mpq_error *error)
+{
+    const uint64_t releases =
+        r->valid != 0 || r->bounds.window_start != 0 ? r->releases : UINT64_MAX;
+    struct mpq_frame_walk walk = walk_below_window(r, segment);
+    bool needed = false;
+    mpq_status status = MPQ_OK;
+    while (status == MPQ_OK && mpq_frame_walk_next(r->queue, &walk)) {
+        const struct mpq_frame *header = &walk.frame.header;
+        if (releases == UINT64_MAX) {
+            r->releases = mpq_max64(r->releases, mpq_mark_decode(header->state).release);
+            r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
+        }
+        if (!mpq_mark_is_held(header->state, releases))
+            continue;
+        if (r->options->repair && !mpq_body_is_valid(r->queue, segment, walk.offset, header)) {
+            status = discard(r, segment, &walk, error);
+            continue;
+        }
+        needed = true;
+        if (r->held_items++ == 0)
+            r->first_held = header->seq;
+        r->unsettled_bytes += walk.frame.extent;
+        r->delayed_end = MPQ_POSITION(segment->generation, walk.next);
+    }
+    if (status == MPQ_OK && (needed || walk.corrupt_to != 0) &&
+        !mpq_generations_add(&r->held, segment->generation))
+        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
+    return status;
+}
+
+/* Quarantines the corrupt data that may have contained the missing items. */
+static void quarantine_corrupt(struct mpq_rebuild_state *r)
+{
+    for (uint32_t i = 0; i < r->held.count; i++) {
+        struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
+        if (segment == NULL)
+            continue;
+        struct mpq_frame_walk walk = walk_below_window(r, segment);
+        while (mpq_frame_walk_next(r->queue, &walk))
+            ;
+        if (walk.corrupt_to != 0)
+            quarantine(r, segment, walk.corrupt_from, walk.corrupt_to);
+    }
+}
+
+mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                            struct mpq_error *error)
+{
+    const uint64_t expected = r->held_items;
+    mpq_status status = MPQ_OK;
+    r->held_items = 0;
+    for (uint32_t i = 0; i < found->count && status == MPQ_OK; i++) {
+        if ((expected == 0 && r->valid != 0) ||
+            MPQ_POSITION(found->list[i], MPQ_SEGMENT_FIRST) >= r->window_position)
+            break;
+        struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
+        if (segment != NULL)
+            status = scan_segment(r, segment, error);
+        mpq_segment_release(segment);
+    }
+    const uint64_t missing = expected - mpq_min64(expected, r->held_items);
+    r->report->items += r->held_items;
+    r->accounted += expected;
+    if (r->options->repair && missing != 0) {
+        quarantine_corrupt(r);
+        r->lost += missing;
+    } else {
+        r->held_items += missing;
+    }
+    r->unsettled += r->held_items;
+    return status;
+}

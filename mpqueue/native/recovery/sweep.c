@@ -1,0 +1,33 @@
+/* sweep.c - Remove the segment files that the queue no longer needs.
+ *
+ * I1. Only segments below the ring that have no held items are touched. */
+#include "recovery/sweep.h"
+
+#include "shm/handle.h"
+#include "log/segment.h"
+#include "log/segment_check.h"
+
+void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
+                        const struct mpq_generations *held, uint64_t oldest)
+{
+    uint32_t keep = mpq_load(queue->control->keep_segments);
+    for (uint32_t i = found->count; i-- > 0;) {
+        const uint64_t generation = found->list[i];
+        if (generation >= oldest || mpq_generations_contain(held, generation))
+            continue;
+        char name[MPQ_NAME_MAX];
+        mpq_segment_name(generation, name);
+        struct stat now;
+        if (keep > 0 && oldest - generation <= 64 &&
+            queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 &&
+            (uint64_t)now.st_size == queue->segment_size) {
+            struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
+            mpq_store(entry->generation, generation);
+            mpq_store(entry->bytes, queue->segment_size);
+            atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
+            keep--;
+        } else if (queue->io->unlink(queue->io, mpq_dir_fd(queue), name) != 0) {
+            (void)mpq_segment_quarantine(queue, generation);
+        }
+    }
+}

@@ -1,0 +1,12 @@
+/* sweep.h - Remove the segment files that the queue no longer needs. */
+#ifndef MPQ_RECOVERY_SWEEP_H
+#define MPQ_RECOVERY_SWEEP_H
+
+#include "log/generations.h"
+
+/* Removes the segment files below `oldest`, except for those in `held` and for up to keep_segments
+ * that are kept for reuse. */
+void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
+                        const struct mpq_generations *held, uint64_t oldest);
+
+#endif

@@ -1,0 +1,196 @@
+/* compaction.c - Free segments that contain only a few delayed items.
+ *
+ * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments,
+ * producers find the queue full although it contains little data. The consumer then moves the items
+ * of the sparsest segment to the tail, as in requeue.c, one batch at a time. Delivery never depends
+ * on compaction.
+ *
+ * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
+ * each compacted segment frees more space than its copies take. I2. There is space for the copies,
+ * because one of the max_segments segments is reserved for them. */
+#include "retry/compaction.h"
+
+#include "log/segment.h"
+#include "producer/put.h"
+#include "ack/corruption.h"
+#include "ack/timer.h"
+#include "retry/item_copy.h"
+#include "retry/requeue.h"
+
+#define BATCH_ITEMS 256u /* maximum items per flush */
+#define COPY_GROWTH 64u /* bytes that a copy needs for its original id, attempts and due time */
+#define RETRY_NS (1000 * MPQ_MS)
+
+static uint64_t copy_bytes(const struct mpq_held_segment *segment)
+{
+    return segment->bytes + (uint64_t)segment->items * COPY_GROWTH;
+}
+
+/* Returns the detached segment to compact, or NULL. Space is short if three quarters of the allowed
+ * segments are in use, and at least one quarter because of held items. */
+static const struct mpq_held_segment *select_segment(const struct mpq_consumer *consumer)
+{
+    const struct mpq_queue *queue = consumer->queue;
+    const uint64_t limit = mpq_load(queue->control->max_segments) - 1;
+    const uint64_t oldest = mpq_load(queue->control->oldest_generation);
+    if (MPQ_LIKELY(4 * (uint64_t)consumer->held.count < limit))
+        return NULL;
+    const struct mpq_held_segment *sparsest = NULL;
+    uint64_t detached = 0;
+    for (uint32_t i = 0; i < consumer->held.count; i++) {
+        const struct mpq_held_segment *segment = &consumer->held.segments[i];
+        if (segment->generation >= oldest || segment->items == 0)
+            continue;
+        detached++;
+        if (segment->active == 0 && segment->mapping != NULL &&
+            2 * copy_bytes(segment) <= queue->segment_size - MPQ_SEGMENT_FIRST &&
+            (sparsest == NULL || copy_bytes(segment) < copy_bytes(sparsest)))
+            sparsest = segment;
+    }
+    const uint64_t ring = MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 - oldest;
+    return 4 * (ring + detached) >= 3 * limit && 4 * detached >= limit ? sparsest : NULL;
+}
+
+bool mpq_compaction_due(const struct mpq_consumer *consumer)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    return !consumer->compacting && select_segment(consumer) != NULL &&
+           mpq_now(consumer) >= consumer->compact_after_ns;
+}
+
+struct copies {
+    uint64_t seqs[BATCH_ITEMS];
+    uint64_t deadlines[BATCH_ITEMS];
+    uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
+    struct mpq_item_copy *items[BATCH_ITEMS];
+    struct mpq_item_in in[BATCH_ITEMS];
+    uint32_t count;
+};
+
+/* Selects a batch of the segment's items and changes them to MPQ_ENTRY_MOVING. */
+static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment *segment,
+                   struct copies *copies)
+{
+    uint64_t bytes = 0;
+    for (uint32_t i = 0; i < segment->count && copies->count < BATCH_ITEMS; i++) {
+        struct mpq_entry *entry = &segment->entries[i];
+        if (entry->state != MPQ_ENTRY_DELAYED)
+            continue;
+        bytes += entry->extent;
+        if (copies->count != 0 && bytes > consumer->queue->segment_size / 16)
+            return;
+        copies->seqs[copies->count] = entry->seq;
+        copies->deadlines[copies->count] = mpq_heap_key(&consumer->delays, entry);
+        copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
+        mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
+        consumer->moving++;
+    }
+}
+
+/* Builds an in-memory copy of item `seq`. Returns MPQ_CORRUPT if the item was recorded as lost. */
+static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t due,
+                             struct mpq_item_copy **copy)
+{
+    const struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL, .not_before = due};
+    struct mpq_failure failure; /* not copied, because it could be far larger than the item */
+    struct mpq_error error;
+    struct mpq_item item;
+    bool failed;
+    mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, &error);
+    if (status == MPQ_CORRUPT)
+        mpq_defer_error(consumer, &error);
+    if (status != MPQ_OK)
+        return status;
+    status = mpq_item_copy_create(consumer->queue, &item, &args, copy, &error);
+    mpq_segment_release(item.segment);
+    return status;
+}
+
+/* Builds a copy of each item in the batch, and removes corrupt items from the batch. Returns true
+ * if all remaining items were copied. */
+static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
+{
+    uint32_t kept = 0;
+    bool complete = true;
+    for (uint32_t i = 0; i < copies->count; i++) {
+        struct mpq_item_copy *copy = NULL;
+        if (build_copy(consumer, copies->seqs[i], copies->dues[i], &copy) == MPQ_CORRUPT)
+            continue;
+        complete &= copy != NULL && copy->in.delayed;
+        copies->seqs[kept] = copies->seqs[i];
+        copies->deadlines[kept] = copies->deadlines[i];
+        copies->items[kept] = copy;
+        if (copy != NULL)
+            copies->in[kept] = copy->in;
+        kept++;
+    }
+    copies->count = kept;
+    return complete;
+}
+
+/* Delays the items of a failed batch again. The heap has room for them unless other items were
+ * delayed in the meantime. */
+static void abort_batch(struct mpq_consumer *consumer, const struct copies *copies)
+{
+    mpq_io *io = consumer->queue->io;
+    mpq_mutex_lock(&consumer->mutex);
+    for (uint32_t i = 0; i < copies->count && !consumer->closed; i++) {
+        struct mpq_entry *entry = mpq_entry_of(consumer, copies->seqs[i]);
+        if (entry->seq != copies->seqs[i] || entry->state != MPQ_ENTRY_MOVING)
+            continue;
+        if (!mpq_heap_reserve(io, &consumer->delays)) { /* The next consumer delivers the item. */
+            struct mpq_error error;
+            (void)mpq_fail_memory(consumer, &error);
+            mpq_defer_error_locked(consumer, &error);
+            break;
+        }
+        consumer->moving--;
+        mpq_delay_begin(consumer, entry, copies->deadlines[i]);
+    }
+    consumer->compact_after_ns = mpq_deadline_after(consumer, RETRY_NS);
+    mpq_mutex_unlock(&consumer->mutex);
+}
+
+static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
+{
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_error error;
+    mpq_status status = build_copies(consumer, copies) ? MPQ_OK : MPQ_MEMORY;
+    if (status == MPQ_OK && copies->count != 0)
+        status = mpq_put_copies(queue, copies->in, copies->count, &error);
+    for (uint32_t i = 0; i < copies->count; i++)
+        queue->io->free(queue->io, copies->items[i]);
+    if (status == MPQ_OK)
+        status = mpq_move_commit(consumer, copies->seqs, copies->count, &error);
+    if (status != MPQ_OK)
+        abort_batch(consumer, copies);
+}
+
+bool mpq_compaction_run(struct mpq_consumer *consumer)
+{
+    mpq_io *io = consumer->queue->io;
+    struct copies *copies = NULL;
+    if (!mpq_move_begin(consumer))
+        return false;
+    mpq_mutex_lock(&consumer->mutex);
+    const struct mpq_held_segment *segment =
+        mpq_compaction_due(consumer) ? select_segment(consumer) : NULL;
+    if (segment != NULL) {
+        copies = io->alloc(io, sizeof *copies);
+        consumer->compacting = copies != NULL;
+        if (copies != NULL)
+            gather(consumer, segment, copies);
+        else
+            consumer->compact_after_ns = mpq_deadline_after(consumer, RETRY_NS);
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    if (copies != NULL) {
+        move_batch(consumer, copies);
+        io->free(io, copies);
+        mpq_mutex_lock(&consumer->mutex);
+        consumer->compacting = false;
+        mpq_mutex_unlock(&consumer->mutex);
+    }
+    mpq_move_end(consumer);
+    return copies != NULL;
+}

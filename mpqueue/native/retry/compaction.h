@@ -1,0 +1,15 @@
+/* compaction.h - Free segments that contain only a few delayed items. */
+#ifndef MPQ_RETRY_COMPACTION_H
+#define MPQ_RETRY_COMPACTION_H
+
+#include "include/mpq.h"
+#include "ack/inflight.h"
+
+/* Returns true if mpq_compaction_run() has work to do. The caller holds consumer->mutex. */
+bool mpq_compaction_due(const struct mpq_consumer *consumer);
+
+/* Moves one batch of delayed items from a sparse segment to the tail, if space is short. Returns
+ * true if a move was attempted, even if it failed. The caller holds no lock. */
+bool mpq_compaction_run(struct mpq_consumer *consumer);
+
+#endif

@@ -1,0 +1,54 @@
+/* isolation.c - Retry an item alone before dead-lettering it for a consumer crash.
+ *
+ * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
+ * an item that has reached max_attempts, but whose last attempt is unconfirmed for that reason (see
+ * ack/attempts.c). A suspect gets one more attempt with no other item in flight, so only the item
+ * that crashes the consumer again becomes a dead letter.
+ *
+ * I1. A suspect holds back other items for at most ISOLATION_NS, so an application that waits for
+ *     another item before it settles the suspect does not stall.
+ * I2. Two suspects are never in flight together. */
+#include "retry/isolation.h"
+
+#include "ack/timer.h"
+
+#define ISOLATION_NS (10000 * MPQ_MS)
+#define POSTPONE_NS (250 * MPQ_MS)
+
+static bool suspect_in_flight(struct mpq_consumer *consumer)
+{
+    const uint64_t seq = consumer->isolation.seq;
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    return seq != 0 && entry->seq == seq && entry->state == MPQ_ENTRY_IN_FLIGHT;
+}
+
+bool mpq_isolation_blocks(struct mpq_consumer *consumer)
+{
+    const struct mpq_isolation *isolation = &consumer->isolation;
+    return MPQ_UNLIKELY(isolation->until_ns != 0) && consumer->in_flight != 0 &&
+           (isolation->waiting || suspect_in_flight(consumer)) &&
+           mpq_now(consumer) < isolation->until_ns;
+}
+
+mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                       struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_isolation *isolation = &consumer->isolation;
+    if (suspect_in_flight(consumer)) {
+        if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
+            return mpq_fail_memory(consumer, error);
+        mpq_heap_remove(&consumer->ready, entry);
+        mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, POSTPONE_NS));
+        return MPQ_AGAIN;
+    }
+    /* Do not restart the time limit while other items stay in flight. One long job would otherwise
+     * stop all deliveries once for each suspect. */
+    if (consumer->in_flight == 0 || isolation->until_ns == 0)
+        isolation->until_ns = mpq_deadline_after(consumer, ISOLATION_NS);
+    isolation->waiting = consumer->in_flight != 0 && mpq_now(consumer) < isolation->until_ns;
+    if (isolation->waiting)
+        return MPQ_EMPTY;
+    isolation->seq = entry->seq;
+    return MPQ_OK;
+}

@@ -1,0 +1,18 @@
+/* isolation.h - Retry an item alone after a consumer crash. The caller holds consumer->mutex. */
+#ifndef MPQ_RETRY_ISOLATION_H
+#define MPQ_RETRY_ISOLATION_H
+
+#include "include/mpq.h"
+#include "ack/inflight.h"
+
+/* Decides what to do with a suspect that is ready and next in line. Returns MPQ_OK if it should be
+ * delivered now, MPQ_EMPTY if nothing should be delivered, MPQ_AGAIN if the suspect was delayed so
+ * that other items can be delivered, or MPQ_MEMORY. */
+mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                       struct mpq_error *error);
+
+/* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for
+ * the items in flight to finish. */
+bool mpq_isolation_blocks(struct mpq_consumer *consumer);
+
+#endif

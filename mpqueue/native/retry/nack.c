@@ -1,0 +1,145 @@
+/* nack.c - End a delivery without settling the item, with or without a delay.
+ *
+ * The item stays in its frame and keeps its seq. A delay is stored in the frame's mark.
+ *
+ * I1. A nack needs no space in the queue or on the disk.
+ * I2. An item that has reached max_attempts is not delayed, because it will be dead-lettered. */
+#include "retry/nack.h"
+
+#include "shm/wait.h"
+#include "ack/ack.h"
+#include "ack/attempts.h"
+#include "ack/cursor.h"
+#include "ack/timer.h"
+
+#define BACKOFF UINT64_MAX /* a delay that stands for the queue's backoff */
+
+mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (count_attempt && mpq_attempts_exhausted(consumer->queue, entry->attempts))
+        delay_ns = 0;
+    if (!mpq_heap_reserve(consumer->queue->io,
+                          delay_ns != 0 ? &consumer->delays : &consumer->ready))
+        return mpq_fail_memory(consumer, error);
+    if (!count_attempt)
+        mpq_attempts_refund(entry);
+    /* A suspect remains one until it has had its attempt in isolation. */
+    entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
+    /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
+     * skipped by then. */
+    entry->token = 0;
+    mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
+    if (MPQ_UNLIKELY(entry->heap_index != 0))
+        mpq_heap_remove(&consumer->leases, entry);
+    if (delay_ns != 0) {
+        mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
+    } else {
+        entry->state = MPQ_ENTRY_READY;
+        mpq_heap_set(&consumer->ready, entry, entry->seq);
+    }
+    mpq_entry_store(consumer, entry);
+    return MPQ_OK;
+}
+
+static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *entry,
+                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+{
+    const bool counted = !entry->uncounted;
+    if (delay_ns == BACKOFF)
+        delay_ns = mpq_backoff(consumer->queue, entry->attempts + (uint32_t)!counted);
+    const mpq_status status = mpq_entry_release(consumer, entry, count_attempt, delay_ns, error);
+    if (status == MPQ_OK && counted)
+        mpq_counter_add(consumer->queue->control->nacked_items, 1);
+    return status;
+}
+
+/* Publishes the result of a nack, and wakes the threads that are waiting for items. */
+static void finish(struct mpq_consumer *consumer)
+{
+    struct mpq_control *control = consumer->queue->control;
+    mpq_settle_commit(consumer);
+    mpq_cursor_writer_notify(consumer);
+    mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
+}
+
+static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                       bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+        status = nack_entry(consumer, entry, count_attempt, delay_ns, error);
+        finish(consumer);
+    } else {
+        status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
+    }
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                    struct mpq_error *error)
+{
+    return nack(consumer, seq, token, true, 0, error);
+}
+
+mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                         struct mpq_error *error)
+{
+    return nack(consumer, seq, token, false, 0, error);
+}
+
+mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                       struct mpq_error *error)
+{
+    return nack(consumer, seq, token, true, BACKOFF, error);
+}
+
+mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                            bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+{
+    const mpq_status status =
+        nack(consumer, seq, token, count_attempt, mpq_min64(delay_ns, BACKOFF - 1), error);
+    /* The nack has succeeded even if the sync fails. The item is then merely due early after a
+     * power failure, and the next ack reports the error. */
+    if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {
+        MPQ_UNUSED const mpq_status synced = mpq_consumer_sync(consumer, NULL);
+    }
+    return status;
+}
+
+mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
+                      struct mpq_error *error)
+{
+    *items = *bytes = 0;
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
+         entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT &&
+            (status = nack_entry(consumer, entry, true, 0, error)) == MPQ_OK) {
+            ++*items;
+            *bytes += entry->extent;
+        }
+    if (*items != 0)
+        finish(consumer);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts)
+{
+    struct mpq_control *control = queue->control;
+    const uint32_t steps = (uint32_t)mpq_min64(mpq_load(control->backoff_count), MPQ_BACKOFF_MAX);
+    if (steps == 0)
+        return 0;
+    const uint64_t step = attempts == 0 ? 0 : mpq_min64(attempts, steps) - 1;
+    const uint64_t ns = mpq_load(control->backoff_ns[step]);
+    const uint64_t jitter = mpq_min64(mpq_load(control->backoff_jitter), MPQ_MILLION);
+    uint32_t random = 0;
+    if (jitter != 0)
+        (void)queue->io->random(queue->io, &random, sizeof random);
+    /* Computes ns * (1 - jitter * random). Delays are below 2^62, so this cannot overflow. */
+    return ns - (uint64_t)((double)ns * ((double)jitter / MPQ_MILLION) * (random / 4294967296.0));
+}
