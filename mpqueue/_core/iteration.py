@@ -145,7 +145,7 @@ class _Follow(LoopState[T]):
 class _Drain(_Follow[T]):
     """The iterator for drain(), which makes one pass over the queue in sequence order.
 
-    Retried and relocated items get new sequence numbers beyond the end of the pass.
+    Requeued items get new sequence numbers beyond the end of the pass.
     """
 
     def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
@@ -156,24 +156,16 @@ class _Drain(_Follow[T]):
     def _reserve(self) -> Item[T] | None:
         deadline = None
         while True:
-            found, obstacle = self._consumer._reserve_range(self._first, self._end)
+            found, incomplete = self._consumer._reserve_range(self._first, self._end)
             item: Item[T] | None = found
             if item is not None:
                 self._first = item.seq + 1
-            if item is not None or obstacle is None:
+            if item is not None or not incomplete:
                 return item
             deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
             if time.monotonic() >= deadline:
-                break
+                return None
             time.sleep(_DRAIN_POLL_S)
-        if obstacle == "window":
-            raise UnsettledItem(
-                f"{self._path}: drain() cannot reach the remaining items because they are more "
-                f"than ack_window ({self._consumer.queue.options.ack_window}) items ahead of the "
-                "oldest unacked item; ack the earlier items or nack them with a delay, then call "
-                "drain() again"
-            )
-        return None
 
 
 def ack_on_read(item: Item[T]) -> Item[T]:

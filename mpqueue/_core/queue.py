@@ -57,7 +57,6 @@ class _OpenOptions(TypedDict, total=False):
     durability: Durability | None
     interval_items: int | None
     interval: float | None
-    ack_window: int | None
     ack_linger: float | None
     max_members: int | None
     key_window: int | None
@@ -197,7 +196,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         durability: Durability | None = None,
         interval_items: int | None = None,
         interval: float | None = None,
-        ack_window: int | None = None,
         ack_linger: float | None = None,
         max_members: int | None = None,
         key_window: int | None = None,
@@ -318,7 +316,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         alias._has_semaphore = self._has_semaphore
         consumer = self._register(Consumer(alias, on_loss=self._on_loss))
         options = self.options
-        return Tasks(consumer, options.ack_window, options.lease_timeout)
+        return Tasks(consumer, 32768, options.lease_timeout)
 
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
         self._consumer = weakref.ref(consumer)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 PAGE: Final = 4096
 LINE: Final = 128
 
@@ -178,7 +178,7 @@ ROLL = Layout(
     "mpq_roll",
     128,
     "magic:Q generation:Q base_seq:Q epoch:Q previous_end:Q previous_seq:Q durable_position:Q "
-    "entered_at:Q reserved:7Q hash:Q",
+    "entered_at:Q detached:Q reserved:6Q hash:Q",
 )
 
 WATERMARK = Layout("mpq_watermark", 32, "position:Q items:Q epoch:Q hash:Q")
@@ -188,7 +188,7 @@ OPTIONS = Layout(
     400,
     "segment_size:Q capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "
-    "ack_window:I max_members:I durability:I max_attempts:I backoff_count:I backoff_ns:16Q "
+    "window_items:I max_members:I durability:I max_attempts:I backoff_count:I backoff_ns:16Q "
     "file_mode:I key_window:I codec:32s backoff_jitter:I reserved0:I reserved:15Q",
 )
 
@@ -222,11 +222,13 @@ TOTALS = Layout("mpq_totals", 64, " ".join(f"{name}:Q" for name in TOTALS_FIELDS
 CURSOR_SLOT = Layout(
     "mpq_cursor_slot",
     512,
-    "magic:Q version:I slot_bytes:I number:Q uuid:16s floor:Q floor_position:Q next_seq:Q "
+    "magic:Q version:I slot_bytes:I number:Q uuid:16s window_start:Q window_position:Q "
+    "next_seq:Q "
     "durable_position:Q epoch:Q written_at:Q totals:64s delivered_items:Q redelivered_items:Q "
     "nacked_items:Q loss_events:Q attempts_count:I window:I claimed_items:Q "
     "claimed_bytes:Q durable_items:Q recoveries:Q lost_segments:Q full_items:Q "
-    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q reserved:29Q hash:Q",
+    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q held_items:Q releases:Q "
+    "reserved:27Q hash:Q",
 )
 
 DEDUP_RECORD = Layout("mpq_dedup_record", 32, "hash:2Q seq:Q check:Q")
@@ -234,12 +236,12 @@ DEDUP_SLOT = Layout("mpq_dedup_slot", 40, "hash:2Q seq:Q position:Q previous:Q")
 DEDUP_RING = Layout("mpq_dedup_ring", 128, "count:Q saved:Q corrupt:Q reserved:13Q")
 
 RING_ENTRY = Layout("mpq_ring_entry", 32, "state:Q generation:Q bytes:Q freed_at:Q")
-TAIL = Layout("mpq_tail", 48, "position:Q next_seq:Q items:Q bytes:Q scheduled:Q check:Q")
+TAIL = Layout("mpq_tail", 40, "position:Q next_seq:Q items:Q bytes:Q check:Q")
 CONSUMER_RECORD = Layout(
     "mpq_consumer_record",
     128,
-    "floor:Q floor_position:Q word_index:Q word_value:Q scheduled:Q due:Q reserved:Q totals:8Q "
-    "check:Q",
+    "window_start:Q window_position:Q word_index:Q word_value:Q held_items:Q first_held:Q "
+    "releases:Q totals:8Q check:Q",
 )
 WINDOW_WORD = Layout("mpq_window_word", 16, "value:Q complement:Q")
 
@@ -255,21 +257,21 @@ CONTROL = Layout(
     "mpq_control",
     2944,
     "magic:Q version:I ring_entries:I uuid:16s meta_inode:Q meta_device:Q boot_id:40s hash_seed:Q "
-    "segment_size:Q ack_window:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
+    "segment_size:Q window_items:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
     "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
-    "~owner:Q tail_select:Q tail:96s "
+    "~owner:Q tail_select:Q tail:80s "
     "~poison_errno:i poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
     "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I generation_mark:Q "
-    "semaphore_device:Q semaphore_inode:Q spare_generation:Q "
+    "semaphore_device:Q semaphore_inode:Q spare_generation:Q held_segments:Q "
     "~capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "
     "durability:I max_attempts:I backoff_count:I backoff_ns:16Q backoff_jitter:I "
-    "~consumer_select:Q consumer:Q expired_leases:Q dead_items:Q moved_items:Q "
+    "~consumer_select:Q consumer:Q consumer_opens:Q expired_leases:Q dead_items:Q moved_items:Q "
     "~consumer_record:256s "
     "~delivered_items:Q redelivered_items:Q nacked_items:Q loss_events:Q reserved_items:Q "
-    "read_position:Q read_seq:Q oldest_enqueued_at:Q blocked_on_claim:Q blocked_on_window:Q "
-    "cursor_floor:Q cursor_writes:Q unreclaimed:Q corrupt_saved:Q corrupt_skipped:Q "
-    "reserved_bytes:Q lost_segments:Q delayed_in_place:Q "
+    "read_position:Q read_seq:Q active_held_position:Q blocked_on_claim:Q "
+    "cursor_writes:Q unreclaimed:Q corrupt_saved:Q corrupt_skipped:Q "
+    "reserved_bytes:Q lost_segments:Q delayed_items:Q "
     "~flush_owner:Q flush_last_waiters:2Q flush_contention:Q flush_started:Q flush_done:Q "
     "durable_position:Q "
     "durable_items:Q "
@@ -278,7 +280,7 @@ CONTROL = Layout(
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "
-    "members_dead:Q retired:384s shared:384s",
+    "members_dead:Q delayed_end:Q retired:384s shared:384s",
 )
 
 CONSUMER_COUNTERS: Final = (

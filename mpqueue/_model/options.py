@@ -20,7 +20,7 @@ NO_CODEC = "bytes"
 
 _SECONDS = ("interval", "ack_linger", "retain", "lease_timeout", "dead_retain")
 _OPTIONAL = ("capacity", "max_bytes", "lease_timeout", "max_attempts", "dead_retain", "key_window")
-_FIXED = ("segment_size", "ack_window", "max_members", "key_window", "codec", "mode")
+_FIXED = ("segment_size", "max_members", "key_window", "codec", "mode")
 _SECONDS_MAX = 1e9
 
 
@@ -49,10 +49,6 @@ class Options:
             1. Default 1,000.
         interval: Under the "interval" policy, the maximum number of seconds before an item is
             flushed, even if the producer is idle. It must be positive. Default 0.1.
-        ack_window: How many sequence numbers deliveries may run ahead of the oldest unacked item, a
-            multiple of 64 from 64 to 4,194,304. The window advances in steps of 32. Sequence
-            numbers jump after a system crash or a repair, so later items are delivered only once
-            all earlier ones are settled. Fixed at creation. Default 32,768.
         ack_linger: The maximum number of seconds before an ack is written to disk. It does not
             apply under the "none" policy. Default 0.01.
         max_members: The number of handles that `Queue.members()` can list, 1 to 65,536. Further
@@ -88,7 +84,6 @@ class Options:
     durability: Durability
     interval_items: int
     interval: float
-    ack_window: int
     ack_linger: float
     max_members: int
     key_window: int | None

@@ -118,8 +118,6 @@ class Stats:
             consumer or it has no entry in the member table.
         blocked_on_claim: The process ID of a live producer whose unfinished put blocks the
             consumer, or 0 if there is none or it has no entry in the member table.
-        blocked_on_window: Whether the ack window is full, so that deliveries are blocked until the
-            oldest item is settled.
         recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
         recovered_at_most: An upper bound on the items lost in the crash before the last recovery.
         durability: The current flush policy.
@@ -192,7 +190,6 @@ class Stats:
     consumer_attached: bool
     consumer_pid: int
     blocked_on_claim: int
-    blocked_on_window: bool
     recoveries: int
     recovered_at_most: int
     durability: Durability

@@ -166,13 +166,6 @@ OPTIONS: Mapping[str, Option] = {
     "interval": Option(
         duration, "with the interval policy, flush after this time, above 0", "TIME", "100ms"
     ),
-    "ack_window": Option(
-        positive_int,
-        "how many items the consumer can advance past the oldest unacked item, a multiple of 64 "
-        "from 64 to 4194304",
-        "N",
-        "32768",
-    ),
     "ack_linger": Option(duration, "how long acks are buffered before a flush", "TIME", "10ms"),
     "max_members": Option(
         positive_int,
@@ -205,7 +198,7 @@ OPTIONS: Mapping[str, Option] = {
     "mode": Option(_mode, "permissions of the queue's files: 0600, 0660 or 0666", "MODE", "0600"),
 }
 
-FIXED_OPTIONS = ("segment_size", "ack_window", "max_members", "key_window", "codec", "mode")
+FIXED_OPTIONS = ("segment_size", "max_members", "key_window", "codec", "mode")
 """Options that cannot be changed after the queue is created."""
 
 
