@@ -76,9 +76,8 @@ class Full(MpqueueError, _queue.Full):
     """The queue had no space before the timeout. Retry after the consumer has acked items.
 
     Attributes:
-        reason: The limit that was reached. It is "capacity", "bytes" (`max_bytes`), "ring"
-            (`max_segments`), "scheduled" (too many delayed items) or "pinned" (the consumer is
-            relocating delayed items to free their segments).
+        reason: The limit that was reached. It is "capacity", "bytes" (`max_bytes`) or "ring"
+            (`max_segments`).
     """
 
     reason: str = "capacity"

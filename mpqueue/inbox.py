@@ -10,7 +10,7 @@ acks the item without repeating the effect.
 # I3  A marker is pruned once its item cannot be redelivered. The item's ack must be durable. All
 #     items that were queued at that time must also be settled, because one may be a moved copy.
 #     Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#     instead kept for `keep` seconds and until the ack floor has passed their item.
+#     instead kept for `keep` seconds and until their item and all earlier ones are settled.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial.
 
@@ -251,7 +251,7 @@ class Inbox:
             TransactionError: The connection is in a transaction.
             MpqueueError: `consumer.checkpoint()` failed.
         """
-        # Read the ack floor first, so that the checkpoint is guaranteed to cover it.
+        # Read the floor first, so that the checkpoint is guaranteed to cover it.
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table

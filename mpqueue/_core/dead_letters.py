@@ -38,9 +38,6 @@ T = TypeVar("T", default=bytes)
 
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
-# The number of sequence numbers to leave unused at the end of the ack window. The window advances
-# in steps of 32, so its full size is not always available.
-_WINDOW_MARGIN = 64
 PARKED = "parked"
 """The reason that marks a parked item. Sweeps do not delete such items."""
 
@@ -144,7 +141,7 @@ class DeadLetters(Generic[T]):
         """Iterate over the dead letters without removing them.
 
         Yields:
-            Each dead letter, oldest first unless redrive() or drop() has reordered them.
+            Each dead letter, oldest first.
 
         Raises:
             FormatError: The files have a newer format or are too corrupt to read.
@@ -185,9 +182,6 @@ class DeadLetters(Generic[T]):
         Each item keeps its ID, body and headers. Its attempt count is reset unless it was parked.
         The item is durable in the main queue before its dead letter is deleted, so a crash can
         leave it in both queues but cannot lose it.
-
-        Unselected dead letters are kept. Any that precede a selected one by more than the ack
-        window are moved to the end of the dead-letter queue.
 
         Args:
             select: A predicate, a collection of sequence numbers and IDs, or None for all dead
@@ -291,12 +285,12 @@ class DeadLetters(Generic[T]):
         if queue is None:
             return 0
         with self._open_consumer(queue) as consumer:
-            end, reach = self._bounds(queue)
+            end = consumer._end_seq()
             maximum = sys.maxsize if limit is None else min(limit, sys.maxsize)
             wanted = None if select is None else self._select(select, end, maximum)
-            work = _Pass(consumer, queue, target)
+            work = _Pass(consumer, target)
             try:
-                work.run(wanted, end, maximum, reach)
+                work.run(wanted, end, maximum)
             finally:
                 work.release()
             consumer.checkpoint()
@@ -311,14 +305,6 @@ class DeadLetters(Generic[T]):
     def _open_consumer(self, queue: Any) -> Any:
         """Take the consumer role. Corrupt dead letters are logged and skipped."""
         return queue.consumer(views=True, on_loss=lambda loss: None)
-
-    def _bounds(self, queue: Any) -> tuple[int, int]:
-        """Return the `end` and `reach` arguments of `_Pass.run()`.
-
-        `end` is the sequence number of the next dead letter. `reach` is how many sequence numbers
-        the consumer can read beyond an unacked item before the ack window is full.
-        """
-        return queue.stats().next_seq, queue.options.ack_window - _WINDOW_MARGIN
 
     def __repr__(self) -> str:
         return f"<mpqueue.DeadLetters {self.path!r}>"
@@ -347,40 +333,33 @@ class _Pass:
 
     Items are copied in batches, and the copies are durable before the originals are acked. The pass
     stops at the sequence number that was the end of the queue when it started, so it never revisits
-    an item that it has moved to the tail.
+    an item that was redriven and has failed again.
     """
 
-    def __init__(self, consumer: Any, queue: Any, target: _RedriveTarget | None) -> None:
+    def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
         self.done = 0
         self._consumer = consumer
-        self._queue = queue
         self._target = target
         self._selected: list[Item[Any]] = []
         # Dead letters with the same ID as an earlier one in this pass. They are acked without being
         # moved, once the earlier one has been redriven.
         self._duplicates: list[Item[Any]] = []
-        self._to_relocate: list[Item[Any]] = []
 
-    def run(self, wanted: array[int] | None, end: int, maximum: int, reach: int) -> None:
+    def run(self, wanted: array[int] | None, end: int, maximum: int) -> None:
         """Redrive or delete the selected dead letters.
 
         Args:
             wanted: Their sequence numbers in ascending order, or None for the oldest ones.
             end: The sequence number at which to stop.
             maximum: The number of dead letters to select if `wanted` is None.
-            reach: Unselected dead letters more than this far before the last wanted one are moved
-                to the tail, so that the ack window can advance.
         """
         if wanted is not None:
             maximum = len(wanted)
-        relocate_below = wanted[-1] - reach if wanted else 0
         processed = 0
         while processed < maximum:
             item = self._consumer.reserve(0)
             if item is None:
-                if not self._settle():
-                    return
-                continue
+                break
             if item.seq >= end:
                 self._consumer._redrive_skip(item)
                 break
@@ -389,11 +368,9 @@ class _Pass:
             if processed < maximum and (wanted is None or wanted[processed] == item.seq):
                 processed += 1
                 self._take(item)
-            elif item.seq < relocate_below:
-                self._to_relocate.append(item)
             else:
                 self._consumer._redrive_skip(item)
-            if len(self._selected) + len(self._to_relocate) >= _BATCH_SIZE:
+            if len(self._selected) >= _BATCH_SIZE:
                 self._settle()
         self._settle()
 
@@ -401,17 +378,13 @@ class _Pass:
         first = self._target is None or self._target.is_first(item.id)
         (self._selected if first else self._duplicates).append(item)
 
-    def _settle(self) -> bool:
-        """Move or ack the collected items, and return whether there were any."""
-        if not (self._selected or self._duplicates or self._to_relocate):
-            return False
+    def _settle(self) -> None:
+        """Move or ack the collected items."""
         if self._target is None:
             self.done += self._ack(self._selected)
         else:
-            self.done += self._move(self._selected, self._target.queue, self._target.timeout)
+            self.done += self._move(self._selected, self._target)
         self._ack(self._duplicates)
-        self._move(self._to_relocate, self._queue, 0)
-        return True
 
     def _ack(self, items: list[Item[Any]]) -> int:
         number = len(items)
@@ -419,17 +392,17 @@ class _Pass:
         items.clear()
         return number
 
-    def _move(self, items: list[Item[Any]], to: Any, timeout: float | None) -> int:
+    def _move(self, items: list[Item[Any]], to: _RedriveTarget) -> int:
         moved = 0
         while items:
-            number = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to, timeout)
+            number = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to.queue, to.timeout)
             moved += number
             del items[: number or 1]  # Zero means that the first item was corrupt.
         return moved
 
     def release(self) -> None:
         """Leave the unprocessed items queued without counting a delivery attempt."""
-        for item in (*self._selected, *self._duplicates, *self._to_relocate):
+        for item in (*self._selected, *self._duplicates):
             self._consumer._redrive_skip(item)
 
 
@@ -451,7 +424,7 @@ def _sweepable(letter: DeadLetter) -> bool:
 
 
 def _age_order(letter: DeadLetter) -> tuple[float, int]:
-    """Return a sort key that orders dead letters by age, even after they were relocated."""
+    """Return a sort key that orders dead letters by age."""
     return letter.dead_at, letter.seq
 
 

@@ -25,7 +25,7 @@ T = TypeVar("T", default=bytes)
 __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 
 _CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
-_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put or a full ack window.
+_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put or a suspect.
 _DRAIN_POLL_S = 0.002
 
 
@@ -192,7 +192,7 @@ class IterationMixin(Generic[T]):
         def close(self) -> None: ...
         def _at_end(self) -> bool: ...
         def _end_seq(self) -> int: ...
-        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, str | None]: ...
+        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, bool]: ...
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.follow()
@@ -230,7 +230,7 @@ class IterationMixin(Generic[T]):
             An iterator of items. Each step can raise the same errors as follow().
 
         Raises:
-            UnsettledItem: The loop dropped an item, or unacked items fill the ack window.
+            UnsettledItem: The loop dropped an item without settling it. The item is still queued.
         """
         return _Drain(self, ack)
 

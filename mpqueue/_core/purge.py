@@ -7,7 +7,6 @@ from typing import Any
 
 from mpqueue._core.consumer import Consumer
 from mpqueue._util.plural import count
-from mpqueue.exceptions import UnsettledItem
 
 # The number of sequence numbers per discard_until() call. Ctrl-C works only between calls.
 _STEP = 1 << 16
@@ -33,20 +32,14 @@ def purge(consumer: Consumer[Any]) -> int:
         if done or (limit == end and time.monotonic() > deadline):
             break
         if reached < limit:
-            if now["blocked_on_window"] and now["reserved_items"]:
-                break
             limit = end
             queue.flush()  # Under "sync" and "group", only flushed items can be discarded.
             time.sleep(0.001)
     consumer.checkpoint()
     if done:
         return discarded
-    result = f"{queue.path}: the purge stopped after {count(discarded, 'item')}"
-    if now["blocked_on_window"]:
-        raise UnsettledItem(
-            f"{result} because the ack window is full; settle the items in flight and purge again"
-        )
     raise TimeoutError(
-        f"{result} because a producer has not finished its put; run `mpqueue doctor` to find the "
-        "process, resume or kill it, and purge again"
+        f"{queue.path}: the purge stopped after {count(discarded, 'item')} because a producer has "
+        "not finished its put; run `mpqueue doctor` to find the process, resume or kill it, and "
+        "purge again"
     )

@@ -315,8 +315,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         alias._share(self)
         alias._has_semaphore = self._has_semaphore
         consumer = self._register(Consumer(alias, on_loss=self._on_loss))
-        options = self.options
-        return Tasks(consumer, 32768, options.lease_timeout)
+        return Tasks(consumer, self.options.lease_timeout)
 
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
         self._consumer = weakref.ref(consumer)
@@ -374,8 +373,6 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
         Raises:
             ConsumerBusy: Another handle holds the consumer role. Nothing was discarded.
-            UnsettledItem: An item in flight fills the ack window, so only the items in the window
-                were discarded.
             TimeoutError: Another producer is stalled in a put, so only the items before that put
                 were discarded.
             FlushFailed: The flush failed, so the items may return after a power cut.

@@ -122,7 +122,8 @@ class StdlibMixin(Generic[T]):
         Raises:
             Empty: No item was ready in time.
             Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
-            UnfinishedTasks: Items without a task_done() call prevent further deliveries.
+            UnfinishedTasks: Items without a task_done() call fill the queue, or 32,768 of them have
+                accumulated.
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
@@ -147,8 +148,8 @@ class StdlibMixin(Generic[T]):
         A call in a `finally` block does not ack while an exception propagates, but join() on this
         handle still treats the item as finished. After an ordinary exception, the item is
         dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it is delivered again
-        to the next consumer. It is delivered again sooner if its lease expires, or if it keeps the
-        queue or the ack window full.
+        to the next consumer. It is delivered again sooner if its lease expires, if it keeps the
+        queue full, or once 32,768 such items have accumulated.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
+UNACKED_MAX = 32768  # The most items that get() keeps unacked, which limits its memory use.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
 # get() pauses once this many acks are deferred, or they have been deferred for this long.
@@ -140,8 +141,8 @@ def _out_of_space(queue: StdlibMixin[Any]) -> bool:
 class Tasks:
     """The consumer behind get() in one process, and its unacked items. Thread-safe."""
 
-    def __init__(self, consumer: Any, limit: int, lease_timeout: float | None) -> None:
-        """Take ownership of `consumer`. `limit` bounds the items that may accumulate unacked."""
+    def __init__(self, consumer: Any, lease_timeout: float | None) -> None:
+        """Take ownership of `consumer`."""
         self.consumer = consumer
         self.delivered = 0
         self.finished = 0
@@ -149,7 +150,6 @@ class Tasks:
         self._deferred_calls: list[_Call] = []
         self._path = consumer.queue.path
         self._pid = os.getpid()
-        self._limit = limit
         self._lease = lease_timeout or math.inf
         self._lock = threading.RLock()  # Reentrant for signal handlers.
         self._balanced = threading.Condition(self._lock)
@@ -205,6 +205,8 @@ class Tasks:
             self._pause_to_balance(queue, deadline)
         elif self._count >= WARN_ITEMS and not self.finished:
             self._warn("task_done() has never been called")
+        if len(self._interrupted) >= UNACKED_MAX:
+            self._retry_interrupted()
         item = None if self._count and self._at_limit() else self.consumer.reserve(0)
         if item is None:
             item = self._wait(queue, deadline)
@@ -394,7 +396,7 @@ class Tasks:
                     if queue._immediate_shutdown or stats.depth <= stats.reserved_items:
                         cause = "it is sealed" if stats.sealed else "this handle was shut down"
                         raise Sealed(f"{queue.path}: the queue has no more items because {cause}")
-                if self._interrupted and (stats.blocked_on_window or _out_of_space(queue)):
+                if self._interrupted and _out_of_space(queue):
                     self._retry_interrupted()
                     if (item := self.consumer.reserve(0)) is not None:
                         return item
@@ -435,7 +437,7 @@ class Tasks:
         Raise UnfinishedTasks if no thread can be expected to make that ack. `left` is the number of
         seconds until the caller's timeout.
         """
-        withheld = stats.ready_items and (stats.blocked_on_window or self._at_limit())
+        withheld = stats.ready_items and self._at_limit()
         full = not stats.scheduled_items and _out_of_space(queue)
         suspect = self._suspect()
         if not (self._count and (withheld or full)) or (self._lease < math.inf and not suspect):
@@ -466,7 +468,8 @@ class Tasks:
         return bool(self.deferred or not self.finished)
 
     def _at_limit(self) -> bool:
-        return self._count >= self._limit and self._suspect()
+        # With leases, an application may leave a failed item to expire instead of finishing it.
+        return self._count >= UNACKED_MAX and (self._lease == math.inf or self._suspect())
 
     def _others_working(self) -> bool:
         others = self._workers - {get_ident()}

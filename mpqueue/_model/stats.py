@@ -51,9 +51,8 @@ class Stats:
         leases_expired: Counter of deliveries that ended because their lease expired.
         dead_items: Counter of items moved to the dead-letter queue. They also count as acked. Use
             `len(q.dead)` for the current number of dead letters.
-        items_moved: Counter of items copied to the end of the queue by a delayed retry, by
-            requeue(), or to keep a delayed item from blocking others. Each also counts as acked and
-            enqueued.
+        items_moved: Counter of items copied to the end of the queue by requeue() or by compaction.
+            Each also counts as acked and enqueued.
         items_skipped: Counter of items discarded by skip() and discard_until().
         items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space.
         items_duplicate: Counter of puts that were ignored because of their deduplication key.
@@ -76,14 +75,13 @@ class Stats:
         ready_items: The number of items that are ready for delivery.
         reserved_items: The number of items in flight.
         reserved_bytes: The frame bytes of items in flight.
-        scheduled_items: The number of delayed items. An item that has become due is counted until
-            the consumer reaches it.
+        scheduled_items: The number of delayed items that are not due yet.
         unsynced_items: The maximum number of items that a power failure could lose now, including
             puts in progress.
         unsynced_bytes: The frame bytes of unsynced items.
         oldest_ready_age_seconds: The age of the oldest unsettled item that is due, or 0.0 if there
             is none. The age of a delayed item is measured from its due time.
-        floor: The ack floor, which is the lowest unsettled sequence number.
+        floor: The lowest unsettled sequence number, or `next_seq` if the queue is empty.
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.
         floor_lag_items: The difference between `next_seq` and `floor`.
@@ -97,8 +95,8 @@ class Stats:
             and the space in `max_segments` segments. An item larger than a segment gets its own
             file and can exceed this value.
         free_bytes: The frame bytes that can still be put before `capacity`, `max_bytes` or
-            `max_segments` is reached, assuming items of the backlog's average size. Acked items
-            occupy segments until all earlier items are settled. Free disk space is not considered.
+            `max_segments` is reached, assuming items of the backlog's average size. A segment is
+            in use until all of its items are settled. Free disk space is not considered.
         segments_made: Counter of segment files created.
         segments_reused: Counter of segment files reused.
         segments_removed: Counter of segment files deleted.

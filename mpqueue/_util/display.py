@@ -4,7 +4,7 @@
 def item_name(identity: str) -> str:
     """Return an item's short display name: its original sequence number, taken from its id.
 
-    The original sequence number stays the same when the item is relocated or dead-lettered.
+    The original sequence number stays the same when the item is requeued or dead-lettered.
     """
     return identity.rpartition(":")[2]
 

@@ -118,8 +118,8 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             if item is not None or not self._wait_for_more(deadline):
                 return item
 
-    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, None]:
-        return _received(self._next(deliver=True, seqs=range(first, end))), None
+    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, bool]:
+        return _received(self._next(deliver=True, seqs=range(first, end))), False
 
     def _end_seq(self) -> int:
         with self._lock:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any, Generic
@@ -41,9 +40,6 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
 
     def _open_consumer(self, queue: Any) -> Any:
         return queue.consumer()
-
-    def _bounds(self, queue: Any) -> tuple[int, int]:
-        return queue._next, sys.maxsize
 
     def _retain(self) -> float | None:
         seconds: float | None = self._dead_queue.dead_retain

@@ -60,7 +60,6 @@ T = TypeVar("T", default=bytes)
 
 Durability = Literal["sync", "group", "none"]
 
-_UNACKED_MAX = 32768  # The most items that get() keeps unacked, which limits its memory use.
 _NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
@@ -623,7 +622,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         consumer = self.consumer()
         consumer.queue = proxy(self)
         finalize(self, setattr, consumer, "closed", True).atexit = False
-        return Tasks(consumer, _UNACKED_MAX, self.lease_timeout)
+        return Tasks(consumer, self.lease_timeout)
 
     def _producer_blocked(self) -> bool:
         return self._wants_space

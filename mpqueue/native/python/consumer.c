@@ -579,8 +579,8 @@ static PyMethodDef consumer_methods[] = {
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
      "without waiting.\n\n"
-     "Returns (item, obstacle). If item is None, obstacle says what blocks the rest of the\n"
-     "range: 'put' for an unfinished put, 'window' for a full ack window, or None."},
+     "Returns (item, incomplete). If item is None, incomplete is true if more items in the\n"
+     "range will be ready shortly, for example after an unfinished put."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_at_end", consumer_at_end, METH_NOARGS,

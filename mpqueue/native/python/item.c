@@ -596,10 +596,9 @@ static PyMethodDef item_methods[] = {
      "nack($self, /, delay=None, *, reason=None)\n"
      "--\n\n"
      "Return the item to the queue after a failed attempt.\n\n"
-     "Without a delay, the item keeps its position. With a delay, it is moved to the end of\n"
-     "the queue with the same `id` and the durability of a put. If there is no space for the\n"
-     "move, it waits in place and the delay ends when the consumer closes. An item that has\n"
-     "reached `max_attempts` is dead-lettered instead of being delivered again.\n\n"
+     "The item keeps its sequence number, and needs no free space. Other items are delivered\n"
+     "while it is delayed, and the delay is as durable as an ack. An item that has reached\n"
+     "`max_attempts` is dead-lettered instead of being delivered again.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
      "        `backoff` option, which by default delays every retry after the first.\n"
@@ -680,7 +679,7 @@ static PyMemberDef item_members[] = {
      "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
      "first access, which can raise `CodecError`."},
     {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
-     "The item's sequence number. It changes if the item is moved to the end of the queue."},
+     "The item's sequence number. It changes if requeue() or compaction moves the item."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
      "The number of delivery attempts, including this one. Peeking does not count."},
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
