@@ -15,7 +15,7 @@ import harness
 from growth import fill
 from systems import load
 
-HELD = 32_000  # within the default ack_window
+HELD = 32_000
 BACKLOGS = (HELD, 10_000_000)
 
 HOLD = """

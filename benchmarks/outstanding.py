@@ -14,8 +14,8 @@ from typing import Any
 import harness
 from systems import load
 
-OUTSTANDING = (0, 10_000, 32_000)
-TIMED = 500  # The total of 32,500 items fits in the default ack_window.
+OUTSTANDING = (0, 10_000, 32_000, 100_000)
+TIMED = 500
 LEASES = {"no lease": None, "lease": 3600.0}
 BODY = b"x" * 100
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import device
 import durable
+import flow
 import forwarding
 import growth
 import harness
@@ -53,6 +54,7 @@ MODULES = (
     open_time,
     memory,
     outstanding,
+    flow,
     idle_cpu,
     forwarding,
     pool,
