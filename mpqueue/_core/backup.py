@@ -1,8 +1,11 @@
 """Copy a consistent snapshot of a queue while its producers and consumer keep running.
 
-A snapshot reads `control` twice, first for the acks and then for the end of the log. It then locks
-the segments that hold the items between those two positions. The consumer can delete a locked
-segment, which stays readable through the open descriptor, but cannot reuse the file.
+A snapshot locks the existing segments, reads `control` for the acks and then for the end of the
+log, and locks the segments that were added meanwhile. The consumer can delete a locked segment,
+which stays readable through the open descriptor, but cannot reuse the file.
+
+The consumer keeps changing marks while the segments are copied. A held item that it settles gets a
+release number above the one in the snapshot, so the item is still held in the copy.
 
 `control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
 never share an ID with items of the original.
@@ -22,7 +25,7 @@ import os
 import stat
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from pathlib import Path
 from uuid import uuid4
@@ -37,9 +40,9 @@ from mpqueue._model.stats import Backup
 from mpqueue._util import descriptors
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.control import Control, read_control, read_tail
+from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import open_file, read_file, read_meta, xxh64
-from mpqueue.reader.segment import SEGMENT_NAME
+from mpqueue.reader.segment import SEGMENT_NAME, list_segments
 
 CHUNK = 1 << 20
 TRIES = 1000
@@ -118,7 +121,7 @@ class _Snapshot:
         self._meta, _ = read_meta(directory)
         self._files: dict[int, int] = {}  # The descriptor of each locked segment, by generation.
         self._control: Control
-        self._end = self._claimed = 0
+        self._end = self._claimed = self._listed = 0
         self._segments_missing = False
 
     def close(self) -> None:
@@ -133,6 +136,10 @@ class _Snapshot:
 
     def read_acks(self) -> None:
         """Capture the acks. Items that are acked later remain unacked in the copy."""
+        # Lock first, because the acks do not say which segments have held items. A segment that
+        # disappears before it is locked is already settled in the acks that are read next.
+        self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
+        self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
         # This process has the queue open, so the control file should be current.
         if control is None or not control.current:
@@ -148,27 +155,37 @@ class _Snapshot:
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
-        oldest = int(self._control.values["oldest_generation"])
-        floor, _ = layout.position_parts(self._control.consumer["floor_position"])
-        # With deduplication, also copy the segments below the ack floor, because their frames may
-        # hold keys that are not in the `keys` file yet.
-        first = oldest if self._meta.options["key_window"] else max(floor, oldest)
-        wanted = range(first, last + (offset >= layout.SEGMENT_FIRST))
-        opened = {}
-        for generation in wanted:
+        window, _ = layout.position_parts(self._control.consumer["window_position"])
+        end = last + (offset >= layout.SEGMENT_FIRST)
+        self._lock(range(self._listed, end))
+        first = max(window, self._control.values["oldest_generation"])
+        if self._control.consumer["held_items"] and self._listed < window:
+            first = self._listed
+        missing = [generation for generation in range(first, end) if generation not in self._files]
+        _, _, oldest = read_tail(self._directory)
+        if missing and missing[0] < oldest:
+            return False
+        self._segments_missing = bool(missing)
+        for generation in [number for number in self._files if not self._is_needed(number, window)]:
+            os.close(self._files.pop(generation))
+        return True
+
+    def _lock(self, generations: Iterable[int]) -> None:
+        for generation in generations:
             if generation not in self._files:
                 descriptor = _open_locked(self._directory / layout.segment_name(generation))
                 if descriptor is not None:
-                    opened[generation] = descriptor
-        _, _, freed = read_tail(self._directory)
-        for generation, descriptor in opened.items():
-            if generation < freed:  # The file may have been reused before it was locked.
-                os.close(descriptor)
-            else:
-                self._files[generation] = descriptor
-        missing = [generation for generation in wanted if generation not in self._files]
-        self._segments_missing = bool(missing)
-        return not missing or missing[0] >= freed
+                    self._files[generation] = descriptor
+
+    def _is_needed(self, generation: int, window_generation: int) -> bool:
+        control = self._control
+        if generation >= window_generation:
+            return True
+        if control.consumer["held_items"]:
+            return not is_kept(control, generation)
+        # Settled frames may hold deduplication keys that are not in the `keys` file yet.
+        in_ring = generation >= control.values["oldest_generation"]
+        return bool(in_ring and self._meta.options["key_window"])
 
     # ---- writing
 
@@ -244,37 +261,32 @@ class _Snapshot:
         """Return the cursor slot that a consumer would have written for the captured acks."""
         control = self._control
         acks = Acks(control, None)
-        window = int(self._meta.options["ack_window"])
-        attempts = [(seq, n) for seq, n in acks.counted().items() if not acks.acked(seq)]
-        attempts = sorted(attempts, key=lambda pair: -pair[1])[: layout.CURSOR_ATTEMPTS]
-        values = control.values
-        size = layout.cursor_slot_bytes(window)
+        bitmap, values = acks.bitmap(), control.values
         head = {
             "magic": layout.CURSOR_MAGIC,
             "version": layout.FORMAT_VERSION,
-            "slot_bytes": size,
+            "slot_bytes": layout.CURSOR_HEADER + len(bitmap),
             "number": 1,
             "uuid": bytes.fromhex(self._meta.files_uuid),
-            "floor": acks.floor,
-            "floor_position": acks.floor_position,
+            "window_start": acks.window_start,
+            "window_position": acks.window_position,
             "next_seq": control.tail["next_seq"],
             "durable_position": values["durable_position"],
             "epoch": self._meta.epoch,
             "written_at": time.time_ns(),
             "totals": layout.TOTALS.pack(control.totals),
-            "attempts_count": len(attempts),
-            "window": window,
+            "held_items": acks.held_items,
+            "releases": acks.releases,
+            "window": 8 * len(bitmap),
             # Recovery uses this count to report missing items as lost. Set it only if segments are
             # missing, because items acked during the snapshot would also be reported.
             "durable_items": self._claimed if self._segments_missing else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})
-        entries = (layout.CURSOR_ATTEMPT.pack({"seq": s, "attempts": n}) for s, n in attempts)
-        body = layout.CURSOR_SLOT.pack(head) + acks.bitmap(window) + b"".join(entries)
-        slot = bytearray(body.ljust(size, b"\0"))
+        slot = bytearray(layout.CURSOR_SLOT.pack(head) + bitmap)
         at = layout.CURSOR_SLOT.offset("hash")
         struct.pack_into("<Q", slot, at, xxh64(bytes(slot), self._meta.hash_seed))
-        return bytes(slot)
+        return bytes(slot).ljust(layout.cursor_slot_bytes(self._meta.window_items), b"\0")
 
 
 # ---- files
@@ -289,7 +301,10 @@ def _open_locked(path: Path) -> int | None:
     lock = struct.pack("hhqqi", fcntl.F_RDLCK, os.SEEK_SET, layout.BYTE_VIEWS, 1, 0)
     try:
         fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, lock + bytes(-len(lock) % 8))
-    except BlockingIOError:  # Another process is reusing the file.
+        # A file loses its name before it is reused or emptied, so the lock came in time if the
+        # name still exists.
+        os.lstat(path)
+    except (BlockingIOError, FileNotFoundError):
         os.close(descriptor)
         return None
     except BaseException:

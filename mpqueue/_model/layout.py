@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 FORMAT_VERSION: Final = 2
+OLDEST_FORMAT_VERSION: Final = 1
 PAGE: Final = 4096
 LINE: Final = 128
 
@@ -37,6 +38,11 @@ READY: Final = 0x33
 GAP: Final = 0x55
 PAD: Final = 0x66
 CODES: Final = (FREE, CLAIMED, READY, GAP, PAD)
+MARK_DELAYED: Final = 0x3C
+MARK_HELD: Final = 0x5A
+MARK_SETTLED: Final = 0x69
+MARKS: Final = (MARK_DELAYED, MARK_HELD, MARK_SETTLED)
+MARK_DUE_SHIFT: Final = 26
 
 FRAME_ALIGN: Final = 32
 FRAME_HEADER: Final = 48
@@ -98,10 +104,15 @@ HISTOGRAM: Final = 20
 ROLE_PRODUCER: Final = 1
 ROLE_CONSUMER: Final = 2
 
+_MEANINGS: Final = {**{code: code for code in CODES}, **dict.fromkeys(MARKS, READY)}
 CODE_OF_BYTE: Final = tuple(
-    next((code for code in CODES if (byte ^ code).bit_count() <= 1), -1) for byte in range(256)
+    next((meaning for code, meaning in _MEANINGS.items() if (byte ^ code).bit_count() <= 1), -1)
+    for byte in range(256)
 )
-"""The state code for each byte value, correcting one flipped bit, or -1 if there is none."""
+"""The state code for each byte value, correcting one flipped bit, or -1 if there is none.
+
+A frame with a mark is published, so its code is READY.
+"""
 
 
 class Field(NamedTuple):
@@ -255,7 +266,7 @@ MEMBER = Layout(
 
 CONTROL = Layout(
     "mpq_control",
-    2944,
+    2816,
     "magic:Q version:I ring_entries:I uuid:16s meta_inode:Q meta_device:Q boot_id:40s hash_seed:Q "
     "segment_size:Q window_items:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
     "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
@@ -325,7 +336,7 @@ def position_parts(value: int) -> tuple[int, int]:
 
 
 def cursor_slot_bytes(window: int) -> int:
-    """Return the page-aligned size of a cursor slot for an ack window of `window` items."""
+    """Return the distance between the cursor slots for an ack window of `window` items."""
     raw = CURSOR_HEADER + window // 8 + CURSOR_ATTEMPTS * CURSOR_ATTEMPT.size
     return (raw + PAGE - 1) & ~(PAGE - 1)
 

@@ -1,4 +1,4 @@
-"""Read the ack floor, the ack window and the delivery counts.
+"""Read the ack window and the delivery counts, and decide which items are settled.
 
 The control file is the source if it is current. Otherwise the newest valid cursor slot is used. An
 item whose state is uncertain counts as unacked, which at worst causes a redelivery.
@@ -10,7 +10,7 @@ import struct
 from collections.abc import Mapping
 from itertools import compress
 
-from mpqueue._model import layout
+from mpqueue._model import layout, mark
 from mpqueue.reader.control import Control
 from mpqueue.reader.files import Cursor
 
@@ -19,79 +19,91 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """The settled sequence numbers: those below `floor` and those marked in the ack window."""
+    """Which items are settled. Below the window start, an item is settled unless it is held.
+
+    Attributes:
+        window_start: The first sequence number in the ack window.
+        window_position: The position of that item's frame.
+        held_items: The number of held items, or None if only the marks can tell.
+        releases: The committed release number. An item whose mark has a higher one is still held.
+    """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
         """Combine both sources. Pass None for `control` if that file is not current."""
-        self.floor = 0
-        self.floor_position = 0
+        self.window_start = self.window_position = self.releases = 0
+        self.held_items: int | None = 0
         self._words: dict[int, int] = {}
-        self._delayed: set[int] = set()
-        self._attempts: dict[int, int] = dict(cursor.attempts) if cursor is not None else {}
+        self._attempts: dict[int, int] = {}
         if cursor is not None:
-            self.floor = cursor.floor
-            self.floor_position = cursor.floor_position
-            self._load_bitmap(cursor)
+            self._load_record(cursor._asdict())
         if control is not None:
-            if control.consumer["floor"] >= self.floor:
-                self.floor = control.consumer["floor"]
-                self.floor_position = control.consumer["floor_position"]
-            self._words = {}
+            if control.consumer["window_start"] >= self.window_start:
+                self._load_record(control.consumer)
             self._load_window(control)
+        elif cursor is not None:
+            self._load_bitmap(cursor)
+            self._attempts = dict(cursor.attempts)
         self._unparsed = control  # Parsed on demand, because the attempts table is large.
 
-    def acked(self, seq: int) -> bool:
-        """Return whether the item with this sequence number is settled."""
-        if seq < self.floor:
+    def rely_on_marks(self, window_start: int, window_position: int) -> None:
+        """Set the window start of a queue without a cursor, and let every mark take effect."""
+        self.window_start, self.window_position = window_start, window_position
+        self.held_items, self.releases = None, layout.MASK64
+
+    def settled(self, seq: int, state: int) -> bool:
+        """Return whether an item is settled, given the state word of its frame."""
+        if seq < self.window_start:
+            return self.held_items == 0 or not mark.is_held(state, self.releases)
+        return self.passed(seq)
+
+    def passed(self, seq: int) -> bool:
+        """Return whether an item is settled or held, which shows that a consumer has read it."""
+        if seq < self.window_start:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
 
     def unsettled(self, first: int, count: int) -> int:
-        """Return how many of the `count` items from `first` on are unsettled.
+        """Return how many of the `count` items from `first` on are neither settled nor held.
 
         The time is bounded by the size of the ack window, however large `count` is.
         """
         if count == 1:
-            return 0 if self.acked(first) else 1
-        start, end = max(first, self.floor), first + count
+            return 0 if self.passed(first) else 1
+        start, end = max(first, self.window_start), first + count
         window_end = (max(self._words, default=-1) + 1) << 5
-        return max(0, end - start) - sum(map(self.acked, range(start, min(end, window_end))))
+        return max(0, end - start) - sum(map(self.passed, range(start, min(end, window_end))))
 
-    def acked_above_floor(self) -> int:
-        """Return the number of settled items above the ack floor."""
-        first = self.floor >> 5
+    def settled_in_window(self) -> int:
+        """Return the number of settled items in the ack window."""
+        first = self.window_start >> 5
         total = 0
         for index, bits in self._words.items():
             if index == first:
-                bits >>= self.floor & 31
+                bits >>= self.window_start & 31
             if index >= first:
                 total += bits.bit_count()
         return total
 
-    def bitmap(self, window: int) -> bytes:
-        """Return the ack window as a cursor bitmap, starting at the word that holds the floor."""
-        first = self.floor >> 5
-        words = (self._words.get(first + index, 0) for index in range(window // 32))
-        return struct.pack(f"<{window // 32}I", *words)
+    def bitmap(self) -> bytes:
+        """Return the ack window as a cursor bitmap, from the word that holds the window start."""
+        indexes = range(self.window_start >> 5, max(self._words, default=-1) + 1)
+        return struct.pack(f"<{len(indexes)}I", *(self._words.get(index, 0) for index in indexes))
 
-    def attempts(self, seq: int) -> int:
-        """Return the number of recorded deliveries of an item."""
-        return self.counted().get(seq, 0)
-
-    def counted(self) -> Mapping[int, int]:
-        """Return all recorded delivery counts by sequence number."""
+    def attempts(self, seq: int, state: int) -> int:
+        """Return the stored number of deliveries of an item, given the state word of its frame."""
+        if (found := mark.decode(state)) is not None:
+            return found.attempts
         if self._unparsed is not None:
             self._load_attempts(self._unparsed)
             self._unparsed = None
-        return self._attempts
+        return self._attempts.get(seq, 0)
 
-    def delayed_in_place(self, seq: int) -> bool:
-        """Return whether the consumer delayed the item in memory, without rewriting its frame."""
-        self.counted()
-        return seq in self._delayed
+    def _load_record(self, record: Mapping[str, int]) -> None:
+        self.window_start, self.window_position = record["window_start"], record["window_position"]
+        self.held_items, self.releases = record["held_items"], record["releases"]
 
     def _load_bitmap(self, cursor: Cursor) -> None:
-        first = cursor.floor >> 5
+        first = cursor.window_start >> 5
         for index, (bits,) in enumerate(struct.iter_unpack("<I", cursor.bitmap)):
             if bits:
                 self._words[first + index] = bits
@@ -102,10 +114,10 @@ class Acks:
         Each word holds 32 ack bits and a tag that identifies their sequence numbers. A word is
         valid if its tag is the expected one and the bitwise complement stored after it matches.
         """
-        count = int(control.values["ack_window"]) // 32
+        count = int(control.values["window_items"]) // 32
         base = int(control.values["window_offset"])
         window = control.raw[base : base + count * layout.WINDOW_WORD.size]
-        first = self.floor >> 5
+        first = self.window_start >> 5
         for slot, (value, complement) in enumerate(struct.iter_unpack("<QQ", window)):
             if value ^ complement != layout.MASK64:
                 continue
@@ -122,19 +134,15 @@ class Acks:
     def _load_attempts(self, control: Control) -> None:
         """Load the attempts table.
 
-        From the highest bit down, a word holds the delayed flag, the low 47 bits of the sequence
+        From the highest bit down, a word holds the confirmed flag, the low 47 bits of the sequence
         number and a 16-bit delivery count.
         """
-        count = int(control.values["ack_window"])
+        count = int(control.values["window_items"])
         base = int(control.values["attempts_offset"])
         raw = control.raw[base : base + 8 * count]
         table = struct.unpack(f"<{len(raw) // 8}Q", raw)
         for slot in compress(range(count), table):  # Most slots of this large table are zero.
             value = table[slot]
-            seq = self.floor + (slot - self.floor) % count
-            if value >> 16 & _ATTEMPTS_SEQ != seq & _ATTEMPTS_SEQ:
-                continue
-            if value & 0xFFFF:
-                self._attempts[seq] = max(self._attempts.get(seq, 0), value & 0xFFFF)
-            if value >> 63:
-                self._delayed.add(seq)
+            seq = self.window_start + (slot - self.window_start) % count
+            if value >> 16 & _ATTEMPTS_SEQ == seq & _ATTEMPTS_SEQ:
+                self._attempts[seq] = value & 0xFFFF

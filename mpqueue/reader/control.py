@@ -82,6 +82,8 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
         if len(raw) < layout.CONTROL.size:
             return None
         values = layout.CONTROL.unpack(raw)
+        if reason := _control_reason(raw, values, meta, directory / "meta"):
+            return Control(False, reason, values, {}, {}, {}, raw)
         try:
             consumer = _consumer(descriptor)
             # Retry if an ack happened during the read, so that the ack window in `raw` matches the
@@ -92,12 +94,12 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
                 consumer = _consumer(descriptor)
                 if consumer == before:
                     break
-            # Read the tail last, so that the ack floor in the snapshot is never beyond the tail.
+            # Read the tail last, so that the window start in the snapshot is never beyond the tail.
             tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         except ValueError as error:
             text = f"its {error} record fails its checksum"
             return Control(False, text, values, {}, {}, {}, raw)
-    reason = _control_reason(raw, values, meta, directory / "meta") or _beyond_tail(values, tail)
+    reason = _beyond_tail(values, tail)
     totals = dict(zip(layout.TOTALS_FIELDS, consumer.pop("totals"), strict=True))
     return Control(not reason, reason, values, tail, consumer, totals, raw)
 
@@ -112,6 +114,18 @@ def read_tail(directory: Path) -> tuple[int, int, int]:
         tail = _active(descriptor, "tail_select", "tail", layout.TAIL)
         oldest = os.pread(descriptor, 8, layout.CONTROL.offset("oldest_generation"))
     return tail["position"], tail["items"], int.from_bytes(oldest, "little")
+
+
+def ring_entry(control: Control, generation: int, code: int) -> dict[str, Any] | None:
+    """Return the entry of a segment in the segment ring, or None unless its state is `code`."""
+    place = control.values["ring_offset"] + generation % layout.RING * layout.RING_ENTRY.size
+    entry = layout.RING_ENTRY.unpack(control.raw, place)
+    return entry if entry["state"] & 0xFF == code and entry["generation"] == generation else None
+
+
+def is_kept(control: Control | None, generation: int) -> bool:
+    """Return whether a segment is known to be settled and is kept only for reuse."""
+    return control is not None and ring_entry(control, generation, layout.RING_KEPT) is not None
 
 
 def _consumer(descriptor: int) -> dict[str, Any]:
@@ -146,6 +160,8 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     if values["identity_hash"] != xxh64(raw[:identity], 0):
         return "its header fails its checksum"
     check_version(path.with_name("control"), values["version"])
+    if min(values["version"], meta.version) < layout.FORMAT_VERSION:
+        return "the queue has an older format version"
     if values["uuid"] != bytes.fromhex(meta.files_uuid):
         return "it belongs to another queue"
     stat = path.stat()

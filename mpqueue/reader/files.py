@@ -44,7 +44,8 @@ class Meta(NamedTuple):
 
     `keys` holds the ID and check value of each encryption key, oldest first. `files_uuid` is shared
     by a queue and all its backups. A copied queue gets a new `uuid`, and `previous_uuids` lists
-    each earlier UUID with the last epoch in which it was used, oldest first.
+    each earlier UUID with the last epoch in which it was used, oldest first. `version` is the
+    format version, and `window_items` is the size of the ack window.
     """
 
     number: int
@@ -64,6 +65,8 @@ class Meta(NamedTuple):
     dedup_mask: bytes
     files_uuid: str
     previous_uuids: tuple[tuple[str, int], ...]
+    version: int
+    window_items: int
 
     def uuid_in(self, epoch: int) -> str:
         """Return the UUID that appears in the IDs of items put during an epoch.
@@ -75,11 +78,14 @@ class Meta(NamedTuple):
 
 
 class Cursor(NamedTuple):
-    """A valid slot of the cursor file, which persists the consumer's progress."""
+    """A valid slot of the cursor file, which persists the consumer's progress.
+
+    `attempts` maps sequence numbers to delivery counts. It is empty except in format 1.
+    """
 
     number: int
-    floor: int
-    floor_position: int
+    window_start: int
+    window_position: int
     next_seq: int
     durable_position: int
     epoch: int
@@ -99,6 +105,8 @@ class Cursor(NamedTuple):
     moved_items: int
     claimed_items: int
     durable_items: int
+    held_items: int
+    releases: int
 
 
 xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
@@ -162,7 +170,7 @@ def read_file(path: Path, limit: int = -1) -> bytes:
 
 def check_version(path: Path, version: int) -> None:
     """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
-    if version != layout.FORMAT_VERSION:
+    if not layout.OLDEST_FORMAT_VERSION <= version <= layout.FORMAT_VERSION:
         raise FormatError(
             f"{path}: the file has format version {version}, but this mpqueue reads version "
             f"{layout.FORMAT_VERSION}; use a newer mpqueue; nothing was changed"
@@ -228,11 +236,13 @@ def _meta(values: dict[str, Any]) -> Meta:
     copies = values["previous_uuid_count"]
     previous = layout.PREVIOUS_UUID.unpack_array(values["previous_uuids"], copies)
     keys = layout.ENCRYPTION_KEY.unpack_array(values["keys"], values["keys_count"])
+    options = layout.OPTIONS.unpack(values["options"])
     values.update(
         uuid=values["own_uuid" if previous else "uuid"].hex(),
         poison_stage=stages[stage] if stage < len(stages) else str(stage),
         sealed=bool(values["sealed"]),
-        options=_options(layout.OPTIONS.unpack(values["options"])),
+        options=_options(options),
+        window_items=options["window_items"],
         keys=tuple((entry["id"], entry["check"]) for entry in keys),
         files_uuid=values["uuid"].hex(),
         previous_uuids=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous),
@@ -254,7 +264,6 @@ def _options(values: Mapping[str, Any]) -> dict[str, Any]:
         "durability": names[durability] if durability < len(names) else str(durability),
         "interval_items": values["interval_items"],
         "interval": values["interval_ns"] / 1e9,
-        "ack_window": values["ack_window"],
         "ack_linger": values["ack_linger_ns"] / 1e9,
         "max_members": values["max_members"],
         "key_window": values["key_window"] or None,
@@ -315,15 +324,14 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
         return None, [
             Finding("warning", "cursor", -1, -1, "is missing: every item will be delivered again")
         ]
-    window = int(meta.options["ack_window"])
-    size = layout.cursor_slot_bytes(window)
+    size = layout.cursor_slot_bytes(meta.window_items)
     best: Cursor | None = None
     findings: list[Finding] = []
     for index in range(2):
         slot = data[index * size : (index + 1) * size]
         if len(slot) == size and not any(slot):
             continue
-        cursor = _cursor(directory / "cursor", slot, window, meta) if len(slot) == size else None
+        cursor = _cursor(directory / "cursor", slot, meta) if len(slot) == size else None
         if cursor is None:
             text = f"slot {'AB'[index]} is corrupt and is ignored; acked items may be redelivered"
             findings.append(Finding("warning", "cursor", index * size, -1, text))
@@ -332,21 +340,27 @@ def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Findin
     return best, findings
 
 
-def _cursor(path: Path, slot: bytes, window: int, meta: Meta) -> Cursor | None:
+def _cursor(path: Path, slot: bytes, meta: Meta) -> Cursor | None:
     values = layout.CURSOR_SLOT.unpack(slot)
     at = layout.CURSOR_SLOT.offset("hash")
     blank = slot[:at] + bytes(8) + slot[at + 8 :]
     if (
         values["magic"] != layout.CURSOR_MAGIC
-        or values["slot_bytes"] != len(slot)
-        or values["window"] != window
         or values["uuid"] != bytes.fromhex(meta.files_uuid)
-        or values["attempts_count"] > layout.CURSOR_ATTEMPTS
-        or values["hash"] != xxh64(blank, meta.hash_seed)
+        or values["hash"] != xxh64(blank[: values["slot_bytes"]], meta.hash_seed)
     ):
         return None
     check_version(path, values["version"])
-    start = layout.CURSOR_HEADER + window // 8
+    start = layout.CURSOR_HEADER + values["window"] // 8
+    size, attempts = (len(slot), layout.CURSOR_ATTEMPTS) if values["version"] == 1 else (start, 0)
+    if (
+        values["slot_bytes"] != size
+        or values["attempts_count"] > attempts
+        or values["window"] > meta.window_items
+        or values["window"] % 32
+        or max(values["window_start"], values["next_seq"], values["held_items"]) > layout.SEQ_MAX
+    ):
+        return None
     entries = layout.CURSOR_ATTEMPT.unpack_array(slot[start:], values["attempts_count"])
     values["totals"] = layout.TOTALS.unpack(values["totals"])
     values["bitmap"] = slot[layout.CURSOR_HEADER : start]

@@ -16,6 +16,7 @@ GAP = "gap"
 CLAIMED = "claimed"
 CORRUPT = "corrupt"
 LOST = "lost"
+LOST_HELD = "lost held"
 TORN = "torn"
 PAD = "pad"
 
@@ -30,6 +31,8 @@ class Frame(NamedTuple):
     - CLAIMED: a frame that a live producer is still writing.
     - CORRUPT: a frame with a valid header whose body fails its checksum.
     - LOST: items whose frames cannot be found.
+    - LOST_HELD: held items whose marks cannot be found. Their sequence numbers are unknown, so
+      `seq` is -1.
     - TORN: corrupt or missing items above the durable watermark, and the rest of their batch.
     """
 
@@ -50,6 +53,24 @@ class Frame(NamedTuple):
     def position(self) -> int:
         """The generation and offset, combined into one number that sorts in queue order."""
         return layout.position(self.generation, self.offset)
+
+    def unsettled(self, acks: Acks) -> int:
+        """Return the number of unsettled items that this frame covers."""
+        if self.kind == LOST_HELD:
+            return self.span
+        if self.span == 1:
+            return 0 if acks.settled(self.seq, self.state) else 1
+        return acks.unsettled(self.seq, self.span)
+
+    def still_unsettled(self, before: Acks, after: Acks) -> int:
+        """Return the number of unreadable items that a running consumer has not settled since.
+
+        The consumer may have reclaimed the frame, so its mark cannot be read again. Each settled
+        held item has a release number, though, so the releases since `before` bound their number.
+        """
+        if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
+            return max(0, self.unsettled(before) - (after.releases - before.releases))
+        return after.unsettled(self.seq, self.span)
 
 
 class Source(NamedTuple):

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from mpqueue._model import extension, layout
+from mpqueue._model import extension, layout, mark
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Liveness, Member, members, read_control
 from mpqueue.reader.files import read_cursor, read_meta, xxh64
-from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, TORN, Frame, Source
+from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, LOST_HELD, TORN, Frame, Source
 from mpqueue.reader.loss_bounds import read_loss_bounds
-from mpqueue.reader.scan import Scan
+from mpqueue.reader.scan import Scan, start_after_detached
 from mpqueue.reader.segment import open_segment
 
 
@@ -26,7 +26,8 @@ class Record(NamedTuple):
         epoch: The epoch in which the frame was written.
         id: The item ID, in the form ``uuid:epoch:seq``.
         enqueued_at: The time of the put, as Unix time in seconds.
-        due_at: The earliest delivery time, as Unix time in seconds, or None without a delay.
+        due_at: The earliest delivery time, as Unix time in seconds, or None if neither the put nor
+            the last nack had a delay.
         attempts: The number of recorded deliveries.
         headers: The headers passed to the put.
         body: The stored bytes, without decoding or decryption.
@@ -67,7 +68,7 @@ class Counts(NamedTuple):
         corrupt: Items whose body fails its checksum.
         lost: Items whose frames cannot be found.
         torn: Unflushed items that a power failure left incomplete. The next open discards them.
-        settled: Settled items above the ack floor.
+        settled: Settled items in the ack window.
         depth: The sum of `ready`, `gaps`, `claimed`, `corrupt` and `lost`.
         backlog_bytes: The size of the frames counted in `depth`, including their headers.
     """
@@ -118,6 +119,8 @@ class Inspection:
             acks=self.acks,
             loss_bounds=read_loss_bounds(self.control, self.meta),
         )
+        if trusted is None and self.cursor is None and (start := start_after_detached(self.source)):
+            self.acks.rely_on_marks(*start)
 
     def __enter__(self) -> Self:
         """Return this inspection."""
@@ -162,14 +165,13 @@ class Inspection:
         return {**self.cursor.totals, **{name: getattr(self.cursor, name) for name in names}}
 
     def scan(self, *, deep: bool = False, settled: bool = False) -> Scan:
-        """Return an iterable over the frames, starting with the segment of the ack floor.
+        """Return an iterable over the frames of the segments that may have unsettled items.
 
         Args:
             deep: Verify the checksum of every body.
-            settled: Start with the oldest segment file instead.
+            settled: Include all other segment files too.
         """
-        first = 0 if settled else layout.position_parts(self.acks.floor_position)[0]
-        return Scan(self.source, first, deep)
+        return Scan(self.source, deep, settled)
 
     def counts(self) -> Counts:
         """Count the unsettled items by scanning their frame headers.
@@ -183,7 +185,7 @@ class Inspection:
         tally = Tally(self.acks)
         for frame in self.scan():
             tally.add(frame)
-        return tally.counts(self.acks.acked_above_floor())
+        return tally.counts(self.acks.settled_in_window())
 
     def items(self, from_seq: int | None = None, unacked_only: bool = True) -> Iterator[Record]:
         """Yield the intact items in sequence order.
@@ -202,13 +204,13 @@ class Inspection:
         unreadable: list[Frame] = []
         try:
             for frame in self.scan(settled=not unacked_only):
-                if frame.seq < (from_seq or 0):
+                if 0 <= frame.seq < (from_seq or 0):
                     continue
                 if frame.kind != ITEM:
-                    if frame.kind in (CORRUPT, LOST) and unsettled(frame, self.acks):
+                    if frame.kind in (CORRUPT, LOST, LOST_HELD) and frame.unsettled(self.acks):
                         unreadable.append(frame)
                     continue
-                settled = self.acks.acked(frame.seq)
+                settled = self.acks.settled(frame.seq, frame.state)
                 if settled and unacked_only:
                     continue
                 if segment is None or segment.generation != frame.generation:
@@ -231,19 +233,20 @@ class Inspection:
                 if origin is not None and len(origin) == 32:
                     source, epoch, seq = struct.unpack("<16sQQ", origin)
                     name = f"{source.hex()}:{epoch}:{seq}"
-                due = entries.get(layout.EXT_NOT_BEFORE)
-                before = 0
+                due = (mark.decode(frame.state) or mark.Mark()).due
+                due = due or extension.integer(entries, layout.EXT_NOT_BEFORE)
+                attempts = self.acks.attempts(frame.seq, frame.state)
                 # Ignore the attempt count stored in a dead letter, because those attempts were made
                 # in its original queue.
-                if layout.EXT_REASON not in entries:
-                    before = int.from_bytes(entries.get(layout.EXT_ATTEMPTS, b""), "little")
+                if not attempts and layout.EXT_REASON not in entries:
+                    attempts = extension.integer(entries, layout.EXT_ATTEMPTS)
                 yield Record(
                     seq=frame.seq,
                     epoch=frame.epoch,
                     id=name,
                     enqueued_at=frame.enqueued_at / 1e9,
-                    due_at=int.from_bytes(due, "little") / 1e9 if due else None,
-                    attempts=before + self.acks.attempts(frame.seq),
+                    due_at=due / 1e9 if due else None,
+                    attempts=attempts,
                     headers=extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
                     body=payload[frame.ext_length :],
                     state="settled" if settled else "ready",
@@ -259,9 +262,9 @@ class Inspection:
     def _still_unsettled(self, frames: list[Frame]) -> int:
         """Count the items in `frames` that are still unsettled, using a new snapshot."""
         if not frames or not self.trusted:
-            return sum(unsettled(frame, self.acks) for frame in frames)
+            return sum(frame.unsettled(self.acks) for frame in frames)
         with Inspection(self.path) as later:
-            return sum(unsettled(frame, later.acks) for frame in frames)
+            return sum(frame.still_unsettled(self.acks, later.acks) for frame in frames)
 
 
 def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspection:
@@ -293,7 +296,7 @@ class Tally:
     def __init__(self, acks: Acks) -> None:
         """Start with all counts at zero."""
         self._acks = acks
-        self._pending = dict.fromkeys((ITEM, GAP, CLAIMED, CORRUPT, LOST, TORN), 0)
+        self._pending = dict.fromkeys((ITEM, GAP, CLAIMED, CORRUPT, LOST, LOST_HELD, TORN), 0)
         self.backlog_bytes = 0
         self.settled = 0
         self.epoch = 0
@@ -301,7 +304,7 @@ class Tally:
     def add(self, frame: Frame) -> int:
         """Count a frame and return the number of unsettled items in it."""
         self.epoch = frame.epoch
-        pending = unsettled(frame, self._acks)
+        pending = frame.unsettled(self._acks)
         if pending:
             self._pending[frame.kind] += pending
             self.backlog_bytes += frame.extent if frame.kind != TORN else 0
@@ -311,7 +314,7 @@ class Tally:
 
     def settle(self, frame: Frame, pending: int) -> None:
         """Correct the counts for an added frame that now has only `pending` unsettled items."""
-        before = unsettled(frame, self._acks)
+        before = frame.unsettled(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:
             self.backlog_bytes -= frame.extent
@@ -332,14 +335,9 @@ class Tally:
             gaps=pending[GAP],
             claimed=pending[CLAIMED],
             corrupt=pending[CORRUPT],
-            lost=pending[LOST],
+            lost=pending[LOST] + pending[LOST_HELD],
             torn=pending[TORN],
             settled=settled,
             depth=sum(pending.values()) - pending[TORN],
             backlog_bytes=self.backlog_bytes,
         )
-
-
-def unsettled(frame: Frame, acks: Acks) -> int:
-    """Return the number of unsettled items that a frame covers."""
-    return acks.unsettled(frame.seq, frame.span)

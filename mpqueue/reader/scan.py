@@ -18,22 +18,26 @@ W5  If the control file is current, the scan ends at its tail position.
 W6  If the control file is not current, a frame above the durable watermark that is not an item may
     be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
     ignores the outer frame and continues at the item.
-W7  A segment is reclaimed only after the ack floor has passed it. If the floor's segment or its
-    roll record is missing, items from the floor to the first readable frame are lost.
-W8  The search after an invalid header never skips the position of the ack floor, because a frame or
-    padding written by recovery starts there.
+W7  A segment is reclaimed only after the window start has passed it. If the segment of the window
+    start or its roll record is missing, the items from there to the first readable frame are lost.
+W8  The search after an invalid header never skips the position of the window start, because a
+    frame or padding written by recovery starts there.
 W9  If the control file is not current, the scan applies the rules of rebuild_scan.c in the same
     order, so both count the same items as torn. A segment is discarded unless it contains a valid
     item or a gap, or starts with a published frame.
+W10 Below the window start, only held items are unsettled and a missing segment is not a loss. If
+    fewer marks are found than the consumer counted, the difference is lost.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from itertools import chain
 
 from mpqueue._model import layout
-from mpqueue.reader.frame import LOST, Frame, Source
+from mpqueue.reader.control import is_kept
+from mpqueue.reader.frame import LOST, LOST_HELD, TORN, Frame, Source
 from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 from mpqueue.reader.segment_gaps import ScannedSegment, missing_before
 from mpqueue.reader.segment_scan import SegmentScan
@@ -42,8 +46,8 @@ from mpqueue.reader.segment_scan import SegmentScan
 class Scan:
     """An iterable over the frames of a queue, including placeholders for missing items."""
 
-    def __init__(self, source: Source, first_generation: int, deep: bool) -> None:
-        """List the segments from `first_generation` on. If `deep` is true, verify all bodies."""
+    def __init__(self, source: Source, deep: bool, settled: bool) -> None:
+        """List the segments. See `Inspection.scan` for the arguments."""
         names = list_segments(source.directory)
         if source.control is None:
             source = _with_watermarks(source, names)
@@ -56,8 +60,16 @@ class Scan:
         tail = source.control.tail["position"] if source.control is not None else 0
         self._tail = layout.position_parts(tail) if source.control is not None else None
         self.tail_generation = self._tail[0] if self._tail is not None else None
-        self._nothing_left, self._floor_position = False, source.acks.floor_position
-        self.first_generation = first_generation
+        self._nothing_left, self._window_position = False, source.acks.window_position
+        self.window_generation = layout.position_parts(source.acks.window_position)[0]
+        first_generation = 0 if settled else self.window_generation
+        self._detached = [
+            generation
+            for generation in names
+            if generation < first_generation
+            and source.acks.held_items != 0
+            and not is_kept(source.control, generation)
+        ]
         # Find the segment that holds the last byte of data. The end position itself may be offset 0
         # of a segment that has not been created yet.
         end = max(tail, source.durable_position(), 1) - 1
@@ -70,13 +82,36 @@ class Scan:
         ]
 
     def __iter__(self) -> Iterator[Frame]:
-        """Yield the frames in sequence order."""
-        pending = 0
+        """Yield the frames in sequence order, followed by any held items that are missing."""
+        acks = self._source.acks
+        pending = held = 0
+        unreadable: Frame | None = None
         rebuilt = self._source.control is None
-        for frame in self._frames_without_control() if rebuilt else self._frames():
-            pending += self._source.acks.unsettled(frame.seq, frame.span)
+        rest = self._frames_without_control() if rebuilt else self._frames()
+        for frame in chain(self._detached_frames(), rest):
+            if frame.seq >= acks.window_start or frame.kind in (LOST, TORN):
+                pending += acks.unsettled(frame.seq, frame.span)
+                if frame.seq < acks.window_start and frame.extent:
+                    unreadable = unreadable or frame
+            elif not acks.settled(frame.seq, frame.state):
+                held += 1
             yield frame
-        yield from self._lost_at_end(pending)
+        missing = max(0, (acks.held_items or 0) - held)
+        yield from self._lost_at_end(pending + held + missing)
+        if missing:
+            place = (unreadable.generation, unreadable.offset) if unreadable else (0, -1)
+            yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
+
+    def _detached_frames(self) -> Iterator[Frame]:
+        """Scan the segments before that of the window start, which may contain held items."""
+        source = self._source
+        for generation in self._detached:
+            if segment := open_segment(source.directory, generation, source.meta):
+                with closing(segment):
+                    scan = SegmentScan(source, segment, -1, 0, segment.size, self._deep)
+                    scan.epoch = segment.roll.epoch if segment.roll else source.meta.epoch
+                    yield from scan
+                    self.segments.append(segment)
 
     def _frames(self) -> Iterator[Frame]:
         """Scan with a current control file. The caller reports items missing at the end."""
@@ -84,7 +119,7 @@ class Scan:
         last_seq = -1
         end = 0
         epoch = self._source.meta.epoch
-        floor_generation, floor_offset = layout.position_parts(self._source.acks.floor_position)
+        window_generation, window_offset = layout.position_parts(self._source.acks.window_position)
         for generation in self.generations:
             segment = open_segment(self._source.directory, generation, self._source.meta)
             if segment is None:
@@ -94,15 +129,15 @@ class Scan:
                 limit = segment.size
                 if self._tail is not None and generation == self._tail[0]:
                     limit = self._tail[1]
-                inside = generation == floor_generation and floor_offset > layout.SEGMENT_FIRST
-                floor_at = floor_offset if inside else 0
-                scan = SegmentScan(self._source, segment, last_seq, floor_at, limit, self._deep)
+                inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
+                window_at = window_offset if inside else 0
+                scan = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
                 scan.epoch = roll.epoch if roll is not None else epoch
                 frames = iter(scan)
                 first = next(frames, None)
-                own = generation == floor_generation and roll is not None
-                if expected < 0 and generation >= floor_generation and not own:
-                    expected, end = self._from_floor()
+                own = generation == window_generation and roll is not None
+                if expected < 0 and generation >= window_generation and not own:
+                    expected, end = self._window_start()
                 # Trust a roll record only if a frame or the tail shows that the segment was used.
                 if roll is not None and (first is not None or self._tail is not None):
                     epoch = roll.epoch
@@ -125,15 +160,15 @@ class Scan:
                 last_seq = max(last_seq, scan.last_seq)
                 self.segments.append(segment)
         if expected < 0:
-            expected, end = self._from_floor()
+            expected, end = self._window_start()
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
 
     def _frames_without_control(self) -> Iterator[Frame]:
         """Scan without a current control file, using the same rules as rebuild_scan.c."""
         source, epoch = self._source, self._source.meta.epoch
-        expected, end = self._floor_without_control()
-        self._floor_position = end
-        floor_generation, floor_offset = layout.position_parts(end)
+        expected, end = self._window_start_without_control()
+        self._window_position = end
+        window_generation, window_offset = layout.position_parts(end)
         opened: list[ScannedSegment] = []
         any_file = False
         found_frame = False
@@ -146,14 +181,14 @@ class Scan:
                 self.segments.append(segment)
                 if segment.size < layout.SEGMENT_FIRST:
                     continue
-                inside = generation == floor_generation and floor_offset > layout.SEGMENT_FIRST
-                settled = inside or generation < floor_generation
-                floor_at = floor_offset if inside else 0
+                inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
+                settled = inside or generation < window_generation
+                window_at = window_offset if inside else 0
                 last_seq = -1 if settled else expected - 1
-                scan = SegmentScan(source, segment, last_seq, floor_at, segment.size, self._deep)
+                scan = SegmentScan(source, segment, last_seq, window_at, segment.size, self._deep)
                 scan.epoch = roll.epoch if roll is not None else epoch
                 frames = iter(scan)
-                if generation < floor_generation:
+                if generation < window_generation:
                     yield from frames
                     continue
                 any_file |= segment.intact
@@ -181,7 +216,7 @@ class Scan:
                     yield from kept
                     yield from frames
                     expected = max(expected, scan.expected)
-                start = floor_at or layout.SEGMENT_FIRST
+                start = window_at or layout.SEGMENT_FIRST
                 if entered and scan.tail > start:
                     found_frame = True
                     end = layout.position(generation, scan.tail)
@@ -193,21 +228,21 @@ class Scan:
         self._expected, self._end, self._epoch = expected, end, epoch
         self._nothing_left = not found_frame and not any_file
 
-    def _from_floor(self) -> tuple[int, int]:
-        """Return the ack floor and its position, from which missing items count as lost."""
-        return self._source.acks.floor, self._source.acks.floor_position
+    def _window_start(self) -> tuple[int, int]:
+        """Return the window start and its position, from which missing items count as lost."""
+        return self._source.acks.window_start, self._source.acks.window_position
 
-    def _floor_without_control(self) -> tuple[int, int]:
-        """Return the ack floor and its position, or the oldest segment's start if unknown."""
+    def _window_start_without_control(self) -> tuple[int, int]:
+        """Return the window start and its position, or the oldest segment's start if unknown."""
         source = self._source
-        if source.cursor is not None or not self.generations:
-            return self._from_floor()
-        generation, floor = self.generations[0], 1
+        if source.acks.window_position or source.cursor is not None or not self.generations:
+            return self._window_start()
+        generation, seq = self.generations[0], 1
         segment = open_segment(source.directory, generation, source.meta)
         if segment is not None:
-            floor = segment.roll.base_seq if segment.roll is not None else floor
+            seq = segment.roll.base_seq if segment.roll is not None else seq
             segment.close()
-        return floor, layout.position(generation, 0)
+        return seq, layout.position(generation, 0)
 
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
         """Yield LOST frames for `range(first, until)`, stored between `start` and `stop`.
@@ -253,7 +288,7 @@ class Scan:
             missing = accepted - settled - pending if settled >= 0 else 0
             if missing <= 0 and self._all_segments_missing():
                 missing = 1
-            expected = end_seq = max(expected, source.acks.floor)
+            expected = end_seq = max(expected, source.acks.window_start)
             while missing > 0:  # Extend the range by the number of settled items within it.
                 found = source.acks.unsettled(end_seq, missing)
                 end_seq += missing
@@ -267,8 +302,28 @@ class Scan:
         The number of items in that newer segment is unknown, so the caller reports one lost item.
         """
         mark = self._source.meta.generation_mark - layout.GENERATION_BLOCK
-        position = max(self._source.durable_position(), self._floor_position)
+        position = max(self._source.durable_position(), self._window_position)
         return self._nothing_left and mark > max(0, layout.position_parts(position)[0])
+
+
+def start_after_detached(source: Source) -> tuple[int, int] | None:
+    """Return the window start and its position for a queue without a cursor.
+
+    The ack window had passed every detached segment, so it starts after the last one. Return None
+    if no segment is detached.
+    """
+    following, seq = 0, 0
+    for generation in reversed(list_segments(source.directory)):
+        segment = open_segment(source.directory, generation, source.meta)
+        if segment is not None:
+            with closing(segment):
+                if segment.roll is not None and segment.roll.detached:
+                    if not seq:
+                        scan = SegmentScan(source, segment, -1, 0, segment.size, False)
+                        seq = max((frame.seq + frame.span for frame in scan), default=1)
+                    return seq, layout.position(following or generation + 1, 0)
+        following, seq = generation, segment.roll.base_seq if segment and segment.roll else 0
+    return None
 
 
 def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:

@@ -30,6 +30,7 @@ class Roll(NamedTuple):
     previous_seq: int
     durable_position: int
     entered_at: int
+    detached: int
 
 
 class Watermark(NamedTuple):

@@ -7,8 +7,8 @@ cut) or lost:
 - If their file exists, they are torn if they start at or above the durable watermark, and lost
   otherwise.
 - If their file is missing, they are normally lost, because a power cut does not remove a segment.
-- The ack floor can point to the start of a segment that had not been created yet. If that file is
-  missing, its items are torn if the next segment starts at or above the durable watermark.
+- The window start can point to the start of a segment that had not been created yet. If that file
+  is missing, its items are torn if the next segment starts at or above the durable watermark.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ def missing_before(
             frames.append(Frame(TORN if torn else LOST, expected, until - expected, *at))
         expected = until
     ended = first_seq if into.roll is None else min(into.roll.previous_seq, first_seq)
-    floor_position = source.acks.floor_position
-    if into.generation != layout.position_parts(floor_position)[0] and ended > expected:
-        new_file = not found_frame and floor_position == layout.position(into.generation - 1, 0)
+    window_position = source.acks.window_position
+    if into.generation != layout.position_parts(window_position)[0] and ended > expected:
+        new_file = not found_frame and window_position == layout.position(into.generation - 1, 0)
         start = layout.position(into.generation, layout.SEGMENT_FIRST)
         if new_file:
             at = (into.generation, layout.SEGMENT_FIRST, 0)

@@ -22,7 +22,7 @@ class SegmentScan:
         source: Source,
         segment: SegmentFile,
         last_seq: int,
-        floor_at: int,
+        window_at: int,
         limit: int,
         deep: bool,
     ) -> None:
@@ -32,7 +32,7 @@ class SegmentScan:
             source: The queue state.
             segment: The file to scan.
             last_seq: Ignore frames with this or a lower sequence number.
-            floor_at: The offset of the ack floor, or 0 if it is not inside this segment.
+            window_at: The offset of the window start, or 0 if it is not inside this segment.
             limit: The offset at which the scan ends.
             deep: Verify the checksum of every body.
         """
@@ -40,10 +40,10 @@ class SegmentScan:
         self._segment = segment
         self._seed = source.meta.hash_seed + segment.generation * layout.SEED_GENERATION
         self._recovering = source.control is None
-        self._floor_at = floor_at
+        self._window_at = window_at
         self._limit = min(limit, segment.size)
         self._deep_from = layout.SEGMENT_FIRST if deep else self._unflushed_from()
-        self._start = floor_at or layout.SEGMENT_FIRST
+        self._start = window_at or layout.SEGMENT_FIRST
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
@@ -52,7 +52,7 @@ class SegmentScan:
         self.frames = 0
         # The sequence number of the first frame that shows that producers used this segment, or -1.
         self.first_valid_seq = -1
-        self.tail = self._start  # The end offset of the last frame at or after the ack floor.
+        self.tail = self._start  # The end offset of the last frame at or after the window start.
         self.padded = False  # Whether valid padding starts at `tail`.
 
     def _unflushed_from(self) -> int:
@@ -91,15 +91,15 @@ class SegmentScan:
         codes, mask, per_offset = layout.CODE_OF_BYTE, layout.MASK64, layout.SEED_OFFSET
         data, base, stop = b"", 0, 0
         offset = hole = layout.SEGMENT_FIRST
-        floor_at = self._floor_at or limit
+        window_at = self._window_at or limit
         while offset + 48 <= limit:
-            if offset >= floor_at:
-                # A frame or padding always starts at the ack floor, so go back if the scan has
+            if offset >= window_at:
+                # A frame or padding always starts at the window start, so go back if the scan has
                 # skipped that offset.
-                if offset > floor_at:
-                    yield from self._missing(self._source.acks.floor, hole, floor_at)
-                    offset = hole = floor_at
-                floor_at = limit
+                if offset > window_at:
+                    yield from self._missing(self._source.acks.window_start, hole, window_at)
+                    offset = hole = window_at
+                window_at = limit
             if offset + 48 > stop or offset < base:
                 data, base = segment.window(offset, 48)
                 stop = base + len(data)
@@ -123,7 +123,7 @@ class SegmentScan:
                 if pads:  # Resume at the padding that precedes the next valid frame.
                     yield from self._missing(until, hole, pads)
                     hole = pads
-                offset = pads or found or floor_at
+                offset = pads or found or window_at
                 continue
             code = codes[state & 0xFF]
             if flags & layout.FLAG_PAD:
@@ -173,7 +173,7 @@ class SegmentScan:
         )
         if shows_use and self.first_valid_seq < 0:
             self.first_valid_seq = seq
-        if kind == CORRUPT and torn and not self._source.acks.acked(seq):
+        if kind == CORRUPT and torn and not self._source.acks.passed(seq):
             return TORN if code == layout.READY else GAP
         return kind
 
@@ -256,7 +256,7 @@ class SegmentScan:
         A settled item shows that the batch was once complete, so the items after it are kept.
         """
         result = list(batch)
-        acked = self._source.acks.acked
+        passed = self._source.acks.passed
         pending: list[int] = []
         intact, following = False, -1
 
@@ -270,7 +270,7 @@ class SegmentScan:
             seq, item = frame.seq, frame.kind in (ITEM, CORRUPT)
             first = bool(frame.flags & layout.FLAG_BATCH_FIRST)
             follows = not first and seq == following
-            known = not first and ((follows and intact) or acked(seq - 1))
+            known = not first and ((follows and intact) or passed(seq - 1))
             continues = follows and (item or known)
             if not continues:
                 drop()
@@ -278,7 +278,7 @@ class SegmentScan:
             following = -1
             if not (item or known):
                 continue
-            if acked(seq):
+            if passed(seq):
                 intact = True
                 pending.clear()
             if not intact and item:

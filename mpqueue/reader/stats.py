@@ -14,15 +14,16 @@ import contextlib
 import os
 import stat
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model import extension, layout, sizing, stats
-from mpqueue.reader.control import Control, member_entries
-from mpqueue.reader.files import xxh64
+from mpqueue._model import layout, sizing, stats
+from mpqueue.reader.control import Control, is_kept, member_entries, ring_entry
+from mpqueue.reader.delays import read_delays
 from mpqueue.reader.inspect import Inspection
-from mpqueue.reader.segment import QUEUE_FILE_NAME, SegmentFile, open_segment
+from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments
 
 # A flag in the size field of a segment's entry in the control file. It marks a corrupt segment,
 # which is never reused.
@@ -56,7 +57,8 @@ class SegmentState(NamedTuple):
     `state` is one of:
 
     - "settled": all its items are settled, but the `retain` option keeps the file.
-    - "reserved": it is between the oldest item in flight and the consumer's read position.
+    - "held": the ack window has passed it, but it remains because it has held items.
+    - "reserved": it is between the window start and the consumer's read position.
     - "ready": its items are waiting for delivery.
     - "written": producers are appending to it.
     - "prepared": it is preallocated for future puts.
@@ -82,11 +84,15 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat
     # them as zero in that case.
     gauges = values if member_stats["consumer_attached"] else dict.fromkeys(values, 0)
-    scheduled = max(0, tail["scheduled"] - consumer["scheduled"] - consumer["due"])
-    scheduled = min(depth, scheduled + gauges["delayed_in_place"])
     now = time.time_ns()
-    ready_since = _ready_since(view, consumer, tail["position"], now, gauges["delayed_in_place"])
-    live, kept = _files(values, control.raw, layout.position_parts(tail["position"])[0])
+    delayed, ready_since = 0, 0
+    if depth:
+        delayed, ready_since = read_delays(
+            view.source, control, member_stats["consumer_attached"], now
+        )
+    scheduled = min(depth, delayed)
+    floor = consumer["first_held"] or consumer["window_start"]
+    live, kept = _files(control)
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
     numbers: dict[str, Any] = {
         **totals,
@@ -101,23 +107,30 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "ready_items": max(0, depth - gauges["reserved_items"] - scheduled),
         "unsynced_items": min(depth, max(0, tail["items"] - values["durable_items"])),
         "unsynced_bytes": min(backlog, max(0, tail["bytes"] - values["durable_bytes"])),
-        "floor": consumer["floor"],
+        "floor": floor,
         "next_seq": tail["next_seq"],
-        "floor_lag_items": max(0, tail["next_seq"] - consumer["floor"]),
-        "oldest_age_ns": now - next(ready_since, now) if depth else 0,
-        "segments": len(live),
+        "floor_lag_items": max(0, tail["next_seq"] - floor),
+        "oldest_age_ns": now - ready_since if ready_since else 0,
+        "segments": len(live) + values["held_segments"],
         "kept_segments": len(kept),
         "capacity_bytes": min(values["max_bytes"] or capacity, capacity),
         "free_bytes": min(free_bytes_by_limit(control, backlog, depth).values()),
         "disk_bytes": _disk_bytes(view.path),
-        "read_seq": max(consumer["floor"], gauges["read_seq"]),
+        "read_seq": max(consumer["window_start"], gauges["read_seq"]),
         "reserved_items": gauges["reserved_items"],
         "reserved_bytes": gauges["reserved_bytes"],
-        "blocked_on_window": gauges["blocked_on_window"],
         **member_stats,
         **_keys(control, view.options["key_window"]),
     }
     return stats.from_native(numbers)
+
+
+def read_floor(view: Inspection) -> int:
+    """Return `Stats.floor`, the lowest unsettled sequence number, by scanning for held items."""
+    start = view.acks.window_start
+    below = takewhile(lambda frame: 0 <= frame.seq < start, view.scan())
+    held = (frame.seq for frame in below if not view.acks.settled(frame.seq, frame.state))
+    return next(held, start)
 
 
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
@@ -139,17 +152,17 @@ def _free_in_segments(control: Control, average: int) -> int:
     values = control.values
     tail, offset = layout.position_parts(control.tail["position"])
     oldest = values["oldest_generation"]
-    unused: int = values["max_segments"] - 1 - (tail + 1 - oldest)
+    unused: int = values["max_segments"] - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
-        return 0  # The tail is in a segment that is reserved for relocating delayed items.
+        return 0  # The tail is in a segment that is reserved for copies of items.
     free = 0
     if offset >= layout.SEGMENT_FIRST:
-        for _, size in _ring(values, control.raw, range(tail, tail + 1), layout.RING_PREPARED):
+        for _, size in _ring(control, range(tail, tail + 1), layout.RING_PREPARED):
             free = max(0, (size & ~_CORRUPT) - offset)
     if unused <= 0:
         return free
     # Settled segments count as free, because the consumer reclaims them before they are needed.
-    unused += max(0, layout.position_parts(control.consumer["floor_position"])[0] - oldest)
+    unused += max(0, layout.position_parts(control.consumer["window_position"])[0] - oldest)
     per_segment: int = max(values["segment_size"] - layout.SEGMENT_FIRST, average)
     return free + unused * per_segment
 
@@ -191,21 +204,22 @@ def read_segments(view: Inspection) -> list[SegmentState]:
     if control is None:
         return []
     tail = layout.position_parts(control.tail["position"])[0]
-    floor = layout.position_parts(control.consumer["floor_position"])[0]
+    window = layout.position_parts(control.consumer["window_position"])[0]
     read = layout.position_parts(control.values["read_position"])[0]
-    in_flight = control.values["read_seq"] > control.consumer["floor"]
+    in_flight = control.values["read_seq"] > control.consumer["window_start"]
 
     def state(generation: int, size: int) -> str:
         if size & _CORRUPT:
             return "damaged"
         if generation >= tail:
             return "written" if generation == tail else "prepared"
-        if generation < floor:
+        if generation < window:
             return "settled"
         return "reserved" if in_flight and generation <= read else "ready"
 
-    live, kept = _files(control.values, control.raw, tail)
+    live, kept = _files(control)
     return [
+        *(SegmentState(number, size, "held") for number, size in _detached(view.path, control)),
         *(SegmentState(number, size & ~_CORRUPT, state(number, size)) for number, size in live),
         *(SegmentState(number, size & ~_CORRUPT, "kept") for number, size in kept),
     ]
@@ -243,7 +257,7 @@ def _keys(control: Control, window: int | None) -> dict[str, int]:
     if not window:
         return {"keys_remembered": 0, "keys_damaged": 0}
     values = control.values
-    offset = layout.keys_offset(values["attempts_offset"], values["ack_window"])
+    offset = layout.keys_offset(values["attempts_offset"], values["window_items"])
     keys = layout.DEDUP_RING.unpack(control.raw, offset)
     return {"keys_remembered": min(keys["count"], window), "keys_damaged": keys["corrupt"]}
 
@@ -266,75 +280,29 @@ def _disk_bytes(path: Path) -> int:
 Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes the _CORRUPT flag.
 
 
-def _files(values: Mapping[str, Any], raw: bytes, tail: int) -> tuple[Files, Files]:
-    """Return the live segments, including the preallocated one, and those kept for reuse."""
-    oldest = int(values["oldest_generation"])
-    live = range(oldest, tail + 2)[: layout.RING]
+def _files(control: Control) -> tuple[Files, Files]:
+    """Return the segments in the ring, including the preallocated one, and those kept for reuse."""
+    oldest = int(control.values["oldest_generation"])
+    live = range(oldest, layout.position_parts(control.tail["position"])[0] + 2)[: layout.RING]
     freed = range(max(0, oldest - _KEPT_MAX), oldest)
     return (
-        list(_ring(values, raw, live, layout.RING_PREPARED)),
-        list(_ring(values, raw, freed, layout.RING_KEPT)),
+        list(_ring(control, live, layout.RING_PREPARED)),
+        list(_ring(control, freed, layout.RING_KEPT)),
     )
 
 
-def _ring(
-    values: Mapping[str, Any], raw: bytes, generations: range, code: int
-) -> Iterator[tuple[int, int]]:
+def _ring(control: Control, generations: range, code: int) -> Iterator[tuple[int, int]]:
     """Yield the generation and size of each segment in `generations` whose state is `code`."""
     for generation in generations:
-        place = values["ring_offset"] + generation % layout.RING * layout.RING_ENTRY.size
-        entry = layout.RING_ENTRY.unpack(raw, place)
-        if entry["state"] & 0xFF == code and entry["generation"] == generation:
+        if entry := ring_entry(control, generation, code):
             yield generation, entry["bytes"]
 
 
-def _ready_since(
-    view: Inspection, consumer: Mapping[str, Any], tail: int, now: int, delayed: int
-) -> Iterator[int]:
-    """Yield the Unix time in nanoseconds at which each item in the ack window became ready.
-
-    `delayed` is the number of items that a live consumer has delayed in memory.
-    """
-    generation, offset = layout.position_parts(consumer["floor_position"])
-    seq = consumer["floor"]
-    last = seq + view.options["ack_window"]
-    while layout.position(generation, 0) < tail and seq < last:
-        segment = open_segment(view.path, generation, view.meta)
-        if segment is not None:
-            with contextlib.closing(segment):
-                start = max(offset, layout.SEGMENT_FIRST)
-                for frame, at in _headers(view, segment, start, seq, tail):
-                    seq = frame["seq"] + 1
-                    if seq > last:
-                        break
-                    if view.acks.acked(frame["seq"]):
-                        continue
-                    if delayed and view.acks.delayed_in_place(frame["seq"]):
-                        continue
-                    since = frame["enqueued_at"]
-                    if frame["flags"] & layout.FLAG_DELAYED:
-                        entries = extension.unpack(
-                            segment.read(at + layout.FRAME_HEADER, frame["ext_length"])
-                        )
-                        since = int.from_bytes(entries.get(layout.EXT_NOT_BEFORE, b""), "little")
-                    if since <= now:
-                        yield since
-        generation, offset = generation + 1, 0
-
-
-def _headers(
-    view: Inspection, segment: SegmentFile, offset: int, seq: int, tail: int
-) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield the header and offset of consecutive items, stopping at the first corrupt header."""
-    while layout.position(segment.generation, offset) < tail:
-        raw = segment.read(offset, layout.FRAME_HEADER)
-        if len(raw) < layout.FRAME_HEADER:
-            return
-        frame = layout.FRAME.unpack(raw)
-        seed = layout.header_seed(view.meta.hash_seed, segment.generation, offset)
-        if xxh64(raw[8:32], seed) != frame["header_hash"] or frame["seq"] < seq:
-            return
-        if not frame["flags"] & layout.FLAG_PAD:
-            seq = frame["seq"] + 1
-            yield frame, offset
-        offset += layout.frame_extent(frame["ext_length"], frame["length"])
+def _detached(path: Path, control: Control) -> Iterator[tuple[int, int]]:
+    """Yield the generation and size of each detached segment."""
+    if not control.values["held_segments"]:
+        return
+    for generation, name in list_segments(path).items():
+        if generation < control.values["oldest_generation"] and not is_kept(control, generation):
+            with contextlib.suppress(FileNotFoundError):
+                yield generation, (path / name).stat().st_size

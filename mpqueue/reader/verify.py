@@ -7,7 +7,7 @@ after the scan, and only items that are still unsettled are reported as lost.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,8 +17,8 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import Finding, check_keys, read_meta
-from mpqueue.reader.frame import CORRUPT, GAP, LOST, TORN, Frame
-from mpqueue.reader.inspect import Counts, Inspection, Tally, unsettled
+from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, TORN, Frame
+from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
 
@@ -141,16 +141,17 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
                 generation = frame.generation
                 tally = tallies.setdefault(generation, Tally(inspection.acks))
             pending = tally.add(frame)
-            if frame.kind in (CORRUPT, LOST, TORN, GAP):
+            if frame.kind in (CORRUPT, LOST, LOST_HELD, TORN, GAP):
                 bad.append((frame, pending))
         for segment in scan.segments:
             findings += segment.findings
         findings += _check_bounds(inspection, scan)
         later, moved = _reread_acks(inspection)
-        findings = [finding for finding in findings if not _below_floor(finding, later)]
+        needed = {number for number, tally in tallies.items() if tally.backlog_bytes and not moved}
+        findings = [finding for finding in findings if not _is_settled(finding, later, needed)]
         absent = _missing_segments(scan)
         for frame, pending in bad:
-            still = unsettled(frame, later) if pending and moved else pending
+            still = frame.still_unsettled(inspection.acks, later) if pending and moved else pending
             if still != pending:
                 tallies[frame.generation].settle(frame, still)
             if still or not pending:
@@ -158,7 +159,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
         total = Tally(inspection.acks)
         for tally in tallies.values():
             total.include(tally)
-        counts = total.counts(inspection.acks.acked_above_floor())
+        counts = total.counts(inspection.acks.settled_in_window())
         stated = _control_counters(inspection)
         if not moved:
             findings += _compare(counts, stated)
@@ -187,7 +188,11 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
             "and the consumer will skip the item"
         )
         return [Finding("note", name, frame.offset, frame.seq, text)]
-    if frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
+    if frame.kind == LOST_HELD:
+        cause = "data is unreadable" if frame.generation else "segment file is missing or corrupt"
+        name = name if frame.generation else "cursor"
+        text = f"{count(pending, 'held item', 'are')} gone because the {cause}"
+    elif frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
         text = f"item {frame.seq} belongs to an incomplete batch"
     elif frame.kind == CORRUPT or (frame.kind == TORN and frame.length):
         text = f"the body of item {frame.seq} ({frame.length} bytes) fails its checksum"
@@ -220,7 +225,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
 
 def _missing_segments(scan: Scan) -> dict[int, int]:
     """Map the first generation of each run of missing segments to the number of segments."""
-    first, last = max(scan.first_generation, 1), scan.last_generation
+    first, last = max(scan.window_generation, 1), scan.last_generation
     present = [each.generation for each in scan.segments if first <= each.generation <= last]
     pairs = pairwise([first - 1, *present, last + 1])
     return {before + 1: after - before - 1 for before, after in pairs if after - before > 1}
@@ -306,16 +311,16 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
         if control.tail["next_seq"] > high_water_mark:
             text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
             findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
-    if inspection.acks.floor > scan.next_seq:
-        text = f"the ack floor is beyond the end of the data (sequence number {scan.next_seq})"
-        findings.append(Finding("error", "cursor", -1, inspection.acks.floor, text))
+    if inspection.acks.window_start > scan.next_seq:
+        text = f"the window start is beyond the end of the data (sequence number {scan.next_seq})"
+        findings.append(Finding("error", "cursor", -1, inspection.acks.window_start, text))
     return findings
 
 
 def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
     sizes = {segment.generation: segment.size for segment in scan.segments}
     result = []
-    for generation in sorted(sizes.keys() | tallies.keys()):
+    for generation in sorted(sizes.keys() | (tallies.keys() - {0})):
         tally = tallies.get(generation, Tally(acks))
         counts = tally.counts(tally.settled)
         result.append(
@@ -350,10 +355,12 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
         return later.acks, moved
 
 
-def _below_floor(finding: Finding, later: Acks) -> bool:
-    """Return whether a finding concerns a segment that is now entirely below the ack floor."""
+def _is_settled(finding: Finding, later: Acks, needed: Container[int]) -> bool:
+    """Return whether a finding concerns a segment below the window start that is not `needed`."""
     match = SEGMENT_NAME.fullmatch(finding.file)
-    return match is not None and int(match[1]) < layout.position_parts(later.floor_position)[0]
+    if match is None or int(match[1]) in needed:
+        return False
+    return int(match[1]) < layout.position_parts(later.window_position)[0]
 
 
 def _control_counters(inspection: Inspection) -> dict[str, int]:

@@ -14,7 +14,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.monitor import sampling
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
-from mpqueue.reader.stats import read_members, read_stats
+from mpqueue.reader.stats import read_floor, read_members, read_stats
 from mpqueue.reader.verify import counts_as_dict
 
 EXAMPLES = """\
@@ -151,7 +151,7 @@ def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, d
         return None, {
             **view.counters,
             **counts_as_dict(view.counts()),
-            "floor": view.acks.floor,
+            "floor": read_floor(view),
             "options": dict(view.options),
             "attached": [
                 {

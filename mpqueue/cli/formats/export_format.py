@@ -27,7 +27,7 @@ _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _NS_MAX = 1 << 63
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
-_COPIED = (layout.EXT_HEADERS, layout.EXT_NOT_BEFORE, layout.EXT_HISTORY)
+_COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
 
 
 def write(out: BinaryIO, record: Record, form: str, uuid: str, codec: str) -> None:
@@ -45,6 +45,8 @@ def write(out: BinaryIO, record: Record, form: str, uuid: str, codec: str) -> No
         entries[_EXT_LOCATION] = location.encode()
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
+    if record.due_at is not None:
+        entries[layout.EXT_NOT_BEFORE] = struct.pack("<Q", _ns(record.due_at))
     if record.key is not None:
         entries[layout.EXT_KEY] = record.key
     entries.update({kind: record.extension[kind] for kind in _COPIED if kind in record.extension})

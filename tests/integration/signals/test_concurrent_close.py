@@ -80,7 +80,7 @@ def test_ack_is_durable_when_either_concurrent_close_returns(
             action()
             with mpqueue.inspect(path) as view:  # Read the cursor file, not the shared state.
                 assert view.cursor is not None
-                floors.append(view.cursor.floor)
+                floors.append(view.cursor.window_start)
 
         assert _run_concurrently(*(lambda action=action: close(action) for action in closes)) == []
         assert floors == [2, 2], number

@@ -133,7 +133,7 @@ class Segment:
             pack(
                 layout.SEGMENT_HEADER,
                 magic=layout.SEGMENT_MAGIC,
-                version=1,
+                version=2,
                 first_offset=layout.SEGMENT_FIRST,
                 uuid=UUID.bytes,
                 generation=self.generation,
@@ -167,10 +167,9 @@ class Image:
         self.path = path
         self.segments: list[Segment] = []
         self.acked: set[int] = set()
-        self.floor = 1
-        self.floor_position = layout.position(1, layout.SEGMENT_FIRST)
+        self.window_start = 1
+        self.window_position = layout.position(1, layout.SEGMENT_FIRST)
         self.durable_position = 0
-        self.attempts: dict[int, int] = {}
         self.cursor_next_seq = 0
         self.durable_items = 0
         self.meta: dict[str, int] = {}
@@ -215,7 +214,7 @@ class Image:
             max_segments=8,
             keep_segments=2,
             max_item=1 << 20,
-            ack_window=WINDOW,
+            window_items=WINDOW,
             max_members=4,
             durability=2,
             interval_items=1000,
@@ -223,7 +222,7 @@ class Image:
         )
         values: dict[str, Any] = {
             "magic": layout.META_MAGIC,
-            "version": 1,
+            "version": 2,
             "slot_bytes": layout.PAGE,
             "number": number,
             "uuid": UUID.bytes,
@@ -239,33 +238,28 @@ class Image:
 
     def _cursor(self, number: int) -> bytes:
         size = layout.cursor_slot_bytes(WINDOW)
-        slot = bytearray(size)
+        slot = bytearray(512 + WINDOW // 8)
         slot[:512] = pack(
             layout.CURSOR_SLOT,
             magic=layout.CURSOR_MAGIC,
-            version=1,
-            slot_bytes=size,
+            version=2,
+            slot_bytes=len(slot),
             number=number,
             uuid=UUID.bytes,
-            floor=self.floor,
-            floor_position=self.floor_position,
+            window_start=self.window_start,
+            window_position=self.window_position,
             next_seq=self.cursor_next_seq,
             durable_position=self.durable_position,
             epoch=EPOCH,
             totals=bytes(pack(layout.TOTALS, **self.totals)),
-            attempts_count=len(self.attempts),
             claimed_items=self.durable_items,
             durable_items=self.durable_items,
             window=WINDOW,
         )
         for seq in self.acked:
-            bit = seq - (self.floor & ~31)
+            bit = seq - (self.window_start & ~31)
             slot[512 + bit // 8] |= 1 << (bit % 8)
-        at = 512 + WINDOW // 8
-        for seq, count in self.attempts.items():
-            slot[at : at + 16] = struct.pack("<QII", seq, count, 0)
-            at += 16
-        return with_checksum(slot, SEED, layout.CURSOR_SLOT.offset("hash"))
+        return with_checksum(slot, SEED, layout.CURSOR_SLOT.offset("hash")).ljust(size, b"\0")
 
     def _control(self, stat: os.stat_result) -> bytes:
         assert self.control is not None
@@ -282,18 +276,18 @@ class Image:
             next_seq=last.next_seq,
             items=last.next_seq - 1,
         )
-        settled = self.floor - 1 + len([seq for seq in self.acked if seq >= self.floor])
+        settled = self.window_start - 1 + len([seq for seq in self.acked if seq >= self.window_start])
         settled += self.totals.get("lost_items", 0)
         record = checked(
             layout.CONSUMER_RECORD,
-            floor=self.floor,
-            floor_position=self.floor_position,
+            window_start=self.window_start,
+            window_position=self.window_position,
             totals=(settled, 0, settled, 0, 0, 0, 0, 0),
         )
         boot = Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
         values: dict[str, Any] = {
             "magic": layout.CONTROL_MAGIC,
-            "version": 1,
+            "version": 2,
             "ring_entries": layout.RING,
             "uuid": UUID.bytes,
             "meta_inode": stat.st_ino,
@@ -302,7 +296,7 @@ class Image:
             "epoch": EPOCH,
             "hash_seed": SEED,
             "segment_size": SEGMENT,
-            "ack_window": WINDOW,
+            "window_items": WINDOW,
             "max_members": 4,
             "members_offset": members_at,
             "ring_offset": ring_at,

@@ -44,7 +44,7 @@ def test_records_contain_all_stored_fields(image: Image) -> None:
     image.attempts = {2: 5}
     with inspect(image.write()) as view:
         records = list(view.items())
-        assert view.options["ack_window"] == 64
+        assert view.meta.window_items == 64
         assert view.options["capacity"] is None
         assert view.options["durability"] == "group"
         assert not view.trusted
@@ -96,7 +96,7 @@ def test_settled_items_are_left_out_unless_asked_for(image: Image) -> None:
     for number in range(70):
         offset = segment.put(b"item %d" % number)
         if number == 39:
-            image.floor, image.floor_position = 40, layout.position(1, offset)
+            image.window_start, image.window_position = 40, layout.position(1, offset)
     image.acked = {42, 63, 64}
     image.write()
     wanted = [seq for seq in range(40, 71) if seq not in (42, 63, 64)]
@@ -224,8 +224,8 @@ def test_missing_segments_are_reported_with_their_item_range(
         for _ in range(4):
             segment.put(b"y" * 10000)
         segment.pad()
-    image.floor, image.acked = 2, {3}
-    image.floor_position = layout.position(1, layout.SEGMENT_FIRST + 10048)
+    image.window_start, image.acked = 2, {3}
+    image.window_position = layout.position(1, layout.SEGMENT_FIRST + 10048)
     image.cursor_next_seq, image.durable_position = segment.next_seq, segment.end
     image.durable_items = 12
     image.totals["settled_items"] = 2
@@ -282,14 +282,14 @@ def test_corruption_before_padding_at_the_floor_is_not_a_loss(image: Image, roll
     segment = image.segment()
     for _ in range(3):
         segment.put(b"settled" * 100)
-    image.floor, image.floor_position = 4, segment.end
+    image.window_start, image.window_position = 4, segment.end
     segment.put(bytes(1952), code=layout.PAD, flags=layout.FLAG_PAD, seq=4)
     segment.put(b"after", seq=6)
     image.durable_position, image.cursor_next_seq = segment.end, 7
     image.write()
     data = bytearray((image.path / name()).read_bytes())
     first = layout.SEGMENT_FIRST if rolled else 0
-    end = layout.position_parts(image.floor_position)[1]
+    end = layout.position_parts(image.window_position)[1]
     data[first:end] = bytes(end - first)
     (image.path / name()).write_bytes(data)
     report = verify(image.path)
@@ -305,7 +305,7 @@ def test_missing_segment_below_the_floor_is_not_a_loss(image: Image) -> None:
         for _ in range(4):
             segment.put(b"y" * 10000)
         segment.pad()
-    image.floor, image.floor_position = 5, image.segments[0].end
+    image.window_start, image.window_position = 5, image.segments[0].end
     image.live()
     image.write()
     (image.path / name()).unlink()
@@ -441,7 +441,7 @@ def test_a_torn_cursor_slot_falls_back_and_a_missing_cursor_redelivers(image: Im
     segment = image.segment()
     for _ in range(5):
         segment.put(b"x")
-    image.floor, image.acked = 3, {4}
+    image.window_start, image.acked = 3, {4}
     image.write()
     flip(image.path / "cursor", 600)
     assert seqs(image.path) == [3, 5]
@@ -529,7 +529,7 @@ def test_partly_acked_batch_is_not_discarded_as_torn(image: Image) -> None:
     segment.put(b"a", flags=FIRST)
     torn = segment.put(b"b", flags=MIDDLE, good_body=False)
     segment.put(b"c", flags=LAST)
-    image.floor, image.floor_position = 2, layout.position(1, torn)
+    image.window_start, image.window_position = 2, layout.position(1, torn)
     image.write()
     assert seqs(image.path) == [3]
 

@@ -20,8 +20,9 @@ import pytest
 import mpqueue
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
+from mpqueue.reader.stats import read_floor
 
-SMALL = {"segment_size": 64 * 1024, "ack_window": 256, "max_members": 8}
+SMALL = {"segment_size": 64 * 1024, "max_members": 8}
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def assert_counts_match(path: Path, queue: mpqueue.Queue) -> None:
         assert len(list(view.items())) == report.counts.ready
         assert view.counters["settled_items"] == stats.items_settled
         assert view.counters["acked_items"] == stats.items_acked
-        assert view.acks.floor == stats.floor
+        assert read_floor(view) == stats.floor
 
 
 def test_counts_match_after_random_operations(tmp_path: Path, rng: random.Random) -> None:

@@ -23,7 +23,7 @@ from mpqueue._core import semaphore
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
-SMALL = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 2}
+SMALL = {"segment_size": 64 * 1024, "max_members": 2}
 SEGMENTS = 3
 
 

@@ -28,7 +28,7 @@ from mpqueue.reader.files import xxh64
 sys.path.insert(0, str(Path(__file__).parent))
 from test_reader_corruption import Fault, corrupt
 
-SMALL = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 2}
+SMALL = {"segment_size": 64 * 1024, "max_members": 2}
 
 
 class Operation(NamedTuple):

@@ -1,0 +1,104 @@
+"""Count the delayed items and find the oldest ready item, following `queue/delay_index.c`.
+
+A live consumer publishes the count for the items that it has read. The other frames are read only
+up to `delayed_end`, the position after which no frame has a due time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+
+from mpqueue._model import extension, layout, mark
+from mpqueue.reader.control import Control, is_kept
+from mpqueue.reader.files import xxh64
+from mpqueue.reader.frame import Source
+from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
+
+
+class Delays(NamedTuple):
+    """The number of delayed items, and the time at which the first other item became ready.
+
+    `ready_since` is Unix time in nanoseconds, or 0 if no item is ready or in flight.
+    """
+
+    delayed: int
+    ready_since: int
+
+
+def read_delays(source: Source, control: Control, consumer_attached: bool, now: int) -> Delays:
+    """Summarize the due times of the unsettled items at the Unix time `now`, in nanoseconds."""
+    values, acks, tail = control.values, source.acks, control.tail["position"]
+    start = 0 if acks.held_items else acks.window_position
+    delayed = since = 0
+    if consumer_attached:
+        start = max(acks.window_position, values["read_position"])
+        delayed = values["delayed_items"]
+        first = values["active_held_position"] or acks.window_position
+        if first < start:  # The due time in a mark is rounded up, so it can be in the future.
+            since = min(now, _first_ready(source, control, first, start))
+    end = min(tail, max(values["delayed_end"], acks.window_position))
+    if start < end:
+        # Imported here because NumPy is slow to import, and most queues have no delayed items.
+        from mpqueue.reader.due_times import due_times
+
+        for segment, offset, limit in _ranges(source, control, start, end):
+            for due, enqueued_at in due_times(source, segment, offset, limit):
+                ready = due <= now
+                delayed += len(due) - int(ready.sum())
+                if not since and ready.any():
+                    index = ready.argmax()
+                    since = int(due[index] or enqueued_at[index])
+    return Delays(delayed, since or min(now, _first_ready(source, control, max(start, end), tail)))
+
+
+def _ranges(
+    source: Source, control: Control, start: int, end: int
+) -> Iterator[tuple[SegmentFile, int, int]]:
+    """Yield each segment between two positions, with the first and last offset to read."""
+    first, offset = layout.position_parts(start)
+    last, limit = layout.position_parts(end)
+    for generation in list_segments(source.directory):
+        if not first <= generation <= last or is_kept(control, generation):
+            continue
+        if segment := open_segment(source.directory, generation, source.meta):
+            with closing(segment):
+                begin = max(offset if generation == first else 0, layout.SEGMENT_FIRST)
+                yield (
+                    segment,
+                    begin,
+                    min(limit, segment.size) if generation == last else segment.size,
+                )
+
+
+def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
+    """Return the due time or the time of the put of the first unsettled item in a range, or 0."""
+    for segment, offset, limit in _ranges(source, control, start, end):
+        for frame, at in _headers(source, segment, offset, limit):
+            gap = layout.CODE_OF_BYTE[frame["state"] & 0xFF] == layout.GAP
+            if gap or source.acks.settled(frame["seq"], frame["state"]):
+                continue
+            due = (mark.decode(frame["state"]) or mark.Mark()).due
+            if not due and frame["flags"] & layout.FLAG_DELAYED:
+                data = segment.read(at + layout.FRAME_HEADER, frame["ext_length"])
+                due = extension.integer(extension.unpack(data), layout.EXT_NOT_BEFORE)
+            return due or int(frame["enqueued_at"])
+    return 0
+
+
+def _headers(
+    source: Source, segment: SegmentFile, offset: int, limit: int
+) -> Iterator[tuple[dict[str, Any], int]]:
+    """Yield the header and offset of consecutive items, stopping at the first corrupt header."""
+    while offset < limit:
+        raw = segment.read(offset, layout.FRAME_HEADER)
+        if len(raw) < layout.FRAME_HEADER:
+            return
+        frame = layout.FRAME.unpack(raw)
+        seed = layout.header_seed(source.meta.hash_seed, segment.generation, offset)
+        if xxh64(raw[8:32], seed) != frame["header_hash"]:
+            return
+        if not frame["flags"] & layout.FLAG_PAD:
+            yield frame, offset
+        offset += layout.frame_extent(frame["ext_length"], frame["length"])

@@ -1,0 +1,117 @@
+"""Read the due times of many frames at once.
+
+A loop in Python needs seconds for a million frames, which is too slow for monitoring. This module
+instead treats every aligned offset of a chunk as a possible frame and selects the real ones with
+array operations. A header's checksum depends on its offset, so nothing else can pass for a frame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy
+from numpy import uint64
+from numpy.typing import NDArray
+
+from mpqueue._model import layout, mark
+from mpqueue.reader.acks import Acks
+from mpqueue.reader.frame import Source
+from mpqueue.reader.segment import SegmentFile
+
+Array = NDArray[Any]
+
+_CODES = numpy.array(layout.CODE_OF_BYTE)
+_IS_STATE = _CODES > layout.FREE
+_MARKS = numpy.array(mark.CODE_OF_BYTE)
+# The five primes of the XXH64 specification.
+_P1, _P2, _P3 = map(uint64, (layout.SEED_GENERATION, layout.SEED_OFFSET, layout.SEED_SEQ))
+_P4, _P5 = uint64(0x85EBCA77C2B2AE63), uint64(0x27D4EB2F165667C5)
+
+
+def due_times(
+    source: Source, segment: SegmentFile, offset: int, limit: int
+) -> Iterator[tuple[Array, Array]]:
+    """Yield the due times and put times of the unsettled items that start in [offset, limit).
+
+    Times are Unix time in nanoseconds. The due time of an item without a delay is 0.
+    """
+    while offset < limit:
+        data = segment.read(offset, segment.CHUNK)
+        words = numpy.frombuffer(data, "<u8", len(data) // 8)
+        seed = layout.header_seed(source.meta.hash_seed, segment.generation, offset)
+        at = _find_headers(words, seed, limit - offset)
+        sizes = words[at + 2].astype(numpy.int64)
+        body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
+        ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
+        # Padding can cover discarded frames, and the last extension can be in the next chunk.
+        usable = body <= len(data)
+        usable[1:] &= at[1:] * 8 >= ends[:-1]
+        usable &= numpy.logical_and.accumulate(body <= len(data))
+        if not usable.any():
+            offset += segment.CHUNK // 2
+            continue
+        offset += int(ends[usable][-1])
+        at = at[usable]
+        at = at[_is_unsettled(source.acks, words[at], words[at + 1], words[at + 2] >> 48)]
+        yield _due(words, at), words[at + 3]
+
+
+def _find_headers(words: Array, seed: int, limit: int) -> Array:
+    """Return the index in `words` of each valid header that starts before byte `limit`."""
+    count = max(0, min((len(words) - 2) // 4, (limit + 31) // 32))
+    at = numpy.flatnonzero(_IS_STATE[words.view(numpy.uint8)[: count * 32 : 32]]) * 4
+    digest = (at * 8).astype(uint64) * _P2 + uint64(seed) + _P5 + uint64(24)
+    for word in (1, 2, 3):  # XXH64 of the 24 bytes that follow the state word.
+        digest = _rotate(digest ^ _rotate(words[at + word] * _P2, 31) * _P1, 27) * _P1 + _P4
+    digest = (digest ^ digest >> 33) * _P2
+    digest = (digest ^ digest >> 29) * _P3
+    valid: Array = at[digest ^ digest >> 32 == words[at + 4]]
+    return valid
+
+
+def _rotate(values: Array, bits: int) -> Array:
+    return values << bits | values >> 64 - bits
+
+
+def _payloads(states: Array, code: int) -> Array:
+    """Return the payload of each valid mark with the given code, and 0 for other states."""
+    parity = states >> 8
+    for shift in (32, 16, 8, 4):
+        parity ^= parity >> shift
+    valid = (_MARKS[states.astype(numpy.uint8)] == code) & (parity & 0xF == 0)
+    payloads: Array = (states >> mark.PAYLOAD_SHIFT) * valid
+    return payloads
+
+
+def _is_unsettled(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array:
+    """Return which frames are unsettled items. A delayed put counts only once it is published."""
+    low = states.astype(numpy.uint8)
+    marks, codes = _MARKS[low], _CODES[low]
+    held = (marks != 0) & (marks != layout.MARK_SETTLED)
+    held |= _payloads(states, layout.MARK_SETTLED) > acks.releases
+    bits = numpy.unpackbits(numpy.frombuffer(acks.bitmap() + b"\0", numpy.uint8), bitorder="little")
+    index = numpy.minimum(seqs - uint64(acks.window_start & ~31), len(bits) - 1)
+    unsettled: Array = numpy.where(seqs < acks.window_start, held, bits[index] == 0)
+    unsettled &= (codes == layout.READY) | (codes == layout.CLAIMED) & (
+        flags & layout.FLAG_DELAYED == 0
+    )
+    return unsettled
+
+
+def _due(words: Array, at: Array) -> Array:
+    """Return the due time of each frame, from its mark or else from its extension."""
+    units = _payloads(words[at], layout.MARK_HELD) >> mark.ATTEMPTS_BITS
+    due: Array = (units << layout.MARK_DUE_SHIFT) * (units > 1)
+    sizes = words[at + 2]
+    pending = numpy.flatnonzero((due == 0) & (sizes >> 48 & layout.FLAG_DELAYED != 0))
+    entry = at[pending] + layout.FRAME_HEADER // 8
+    end = entry + (sizes[pending] >> 32 & 0xFFFF).astype(numpy.int64) // 8
+    while (inside := entry + 2 <= end).any():  # Each round examines one entry of every extension.
+        pending, entry, end = pending[inside], entry[inside], end[inside]
+        first = words[entry]
+        found = first & 0xFFFFFFFF == (8 << 16 | layout.EXT_NOT_BEFORE)
+        due[pending[found]] = first[found] >> 32 | words[entry[found] + 1] << 32
+        step = (4 + (first >> 16 & 0xFFFF).astype(numpy.int64) + 7) // 8
+        entry = numpy.where(found | (first & 0xFFFF == 0), end, entry + step)
+    return due
