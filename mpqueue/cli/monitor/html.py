@@ -46,6 +46,7 @@ _STATES = (
 )
 _CELLS = {
     "settled": "--d",
+    "held": "--c",
     "reserved": "--c",
     "ready": "--a",
     "written": "--e",

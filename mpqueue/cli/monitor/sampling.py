@@ -28,6 +28,7 @@ RATES = (
 
 SEGMENT_LABELS = {
     "settled": "settled",
+    "held": "with held items",
     "reserved": "in flight",
     "ready": "ready",
     "written": "being written",

@@ -25,6 +25,7 @@ from mpqueue.cli.support.signals import SignalPipe
 
 CELLS = {
     "settled": ("s", "dim"),
+    "held": ("h", "yellow"),
     "reserved": ("r", "yellow"),
     "ready": ("#", "cyan"),
     "written": ("w", "green"),

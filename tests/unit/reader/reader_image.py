@@ -276,7 +276,9 @@ class Image:
             next_seq=last.next_seq,
             items=last.next_seq - 1,
         )
-        settled = self.window_start - 1 + len([seq for seq in self.acked if seq >= self.window_start])
+        settled = (
+            self.window_start - 1 + len([seq for seq in self.acked if seq >= self.window_start])
+        )
         settled += self.totals.get("lost_items", 0)
         record = checked(
             layout.CONSUMER_RECORD,
