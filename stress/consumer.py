@@ -20,9 +20,11 @@ import mpqueue
 import payload
 from encoding import open_queue
 from ledger import Ledger
-from scenario import Scenario
+from scenario import LONG_SECONDS, Scenario
 
 ROLE_WAIT = 600.0
+ITEM_WAIT = 0.2
+RETRY_SECONDS = 0.1  # This also exceeds the backoff of every scenario.
 _expiring: list[Any] = []  # dropping these items would nack them before their leases expire
 
 
@@ -74,12 +76,23 @@ def _fork_child(q: Any, held: list[Any]) -> None:
     os._exit(status)
 
 
-def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) -> None:
-    """Settle an item in one of the ways after which the queue must deliver it again."""
+def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) -> float:
+    """Settle an item in one of the ways after which the queue must deliver it again.
+
+    Return an upper bound on the item's delay in seconds.
+    """
+    if scenario.uses("long_delays") and choices.random() < 0.2:
+        seconds = choices.uniform(0.2, LONG_SECONDS)
+        with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
+            item.nack(seconds)
+        return seconds
     delay = None if scenario.uses("backoff") else 0  # The default backoff would outlast the storm.
     ways = [lambda: item.nack(delay), lambda: item.nack(delay, reason=payload.SECRET)]
     if scenario.uses("retries"):
-        ways += [lambda: item.nack(delay=choices.uniform(0, 0.1)), lambda: consumer.requeue(item)]
+        ways += [
+            lambda: item.nack(delay=choices.uniform(0, RETRY_SECONDS)),
+            lambda: consumer.requeue(item),
+        ]
     if scenario.uses("dead_letters"):
         ways += [lambda: item.dead_letter(payload.SECRET), lambda: consumer.park(item)]
     if scenario.uses("leases"):
@@ -90,6 +103,7 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
             choices.choice(ways)()
         except (mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
             item.nack(delay)
+    return RETRY_SECONDS if scenario.uses("backoff", "retries", "leases") else 0.0
 
 
 def _settle(
@@ -110,7 +124,8 @@ def _settle(
         done = done[len(failed) :]
         for item in failed:
             record("n", item)
-            _fail(consumer, item, choices, scenario)
+            delay = _fail(consumer, item, choices, scenario)
+            ledger.write(f"f {time.monotonic_ns()} {item.seq} {int(delay * 1e9)}\n")
     # ack_many() does not report which leases had expired, and the oracle needs to know.
     if not scenario.uses("leases") and choices.random() < 0.3:
         record("t", *done)
@@ -136,6 +151,7 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
     ledger = Ledger(ledger_path)
     choices = random.Random(number)
     held: list[Any] = []
+    slow: dict[int, tuple[float, Any]] = {}  # Items that stay in flight until a time, by seq.
     try:
         q = open_queue(queue, scenario)
         signals.waiting = True
@@ -143,14 +159,17 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
         signals.waiting = False
         ledger.write(f"r {time.monotonic_ns()}\n")
         while not signals.stop_requested:
+            began = time.monotonic_ns()
             signals.reserving = True
             if choices.random() < 0.5:
-                one = consumer.reserve(timeout=0.2)
+                one = consumer.reserve(timeout=ITEM_WAIT)
                 items = [] if one is None else [one]
             else:
-                items = consumer.reserve_many(choices.randint(1, 50), timeout=0.2)
+                items = consumer.reserve_many(choices.randint(1, 50), timeout=ITEM_WAIT)
             signals.reserving = False
-            lines = []
+            # Items in flight are a valid reason to withhold others while a suspect is isolated.
+            isolating = scenario.uses("max_attempts") and bool(held or slow)
+            lines = [f"q {began}\n" if items or isolating else f"i {began}\n"]
             for item in items:
                 producer, n = payload.identify(bytes(item.value)) or (-1, -1)
                 now = time.monotonic_ns()
@@ -158,7 +177,15 @@ def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
                 lines.append(f"d {now} {item.seq} {item.attempts} {producer} {n} {origin}\n")
             ledger.write("".join(lines))
             # A redelivery replaces the reservation whose lease expired.
-            held = list({item.seq: item for item in (*held, *items)}.values())
+            newest = {item.seq: item for item in (*held, *items)}
+            for item in items:
+                slow.pop(item.seq, None)
+                if scenario.uses("long_holds") and choices.random() < 0.005:
+                    until = time.monotonic() + choices.uniform(0, LONG_SECONDS)
+                    slow[item.seq] = until, newest.pop(item.seq)
+            for seq in [seq for seq, (until, _) in slow.items() if until <= time.monotonic()]:
+                newest[seq] = slow.pop(seq)[1]
+            held = list(newest.values())
             if choices.random() < 0.003:
                 _fork_child(q, held)
             if len(held) > 100 or not items or choices.random() < 0.7:

@@ -10,6 +10,7 @@ from mpqueue._model import layout
 
 _OWNER = layout.CONTROL.offset("owner")
 _TAKEOVERS = layout.CONTROL.offset("takeovers")
+_DETACHED = layout.CONTROL.offset("held_segments")
 _MEMBERS = layout.CONTROL.offset("members_offset")
 _MAX_MEMBERS = layout.CONTROL.offset("max_members")
 _WORD = struct.Struct("<Q")
@@ -38,6 +39,11 @@ class Control:
     def takeovers(self) -> int:
         """The number of lock takeovers from dead owners since the file was created."""
         return self._word(_TAKEOVERS)
+
+    @property
+    def detached(self) -> int:
+        """The number of detached segments."""
+        return self._word(_DETACHED)
 
     def incarnations(self) -> dict[int, int]:
         """Return the pid of each member, keyed by incarnation."""

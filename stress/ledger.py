@@ -3,15 +3,19 @@
 Each line is written by one system call, so SIGKILL can truncate only the last line of a file.
 Readers ignore a truncated line.
 
-    producer-<id>    a <n> <count> <first seq>     put of n .. n+count-1 returned
+    producer-<id>    a <n> <count> <first seq> [<ns>]
+                                                   put of n .. n+count-1 returned; ready by <ns>
                      x <n> <count> 0               that put was refused
                      w <n> <count> <due ns>        about to be put with a delay
                      s <n> 1 <seq>                 put of the shared, deduplicated item n returned
     cli-<id>         <seq>                         from `mpqueue put --print-seq`, in order of n
     consumer-<id>    r <ns>                        got the consumer role
+                     q <ns>                        a reserve began then, and its deliveries follow
+                     i <ns>                        a reserve began then, and timed out
                      d <ns> <seq> <attempts> <producer> <n> [<original seq>]
                                                    delivered (producer -1: corrupt body)
                      n <ns> <seq>                  about to be nacked, requeued or dead-lettered
+                     f <ns> <seq> <delay ns>       that call returned; the delay is at most this
                      t <ns> <seq>                  about to be acked
                      k <ns> <seq>                  the item's ack returned
                      e <ns> <seq>                  its ack was refused: the lease had expired

@@ -1,4 +1,4 @@
-"""Check the ledgers of a storm for lost, corrupt, duplicated and reordered items.
+"""Check the ledgers of a storm for lost, corrupt, duplicated, reordered and withheld items.
 
 An accepted item is lost unless a consumer acked it. Delivery alone is not enough: an item that was
 nacked, dead-lettered or in flight during a kill must be delivered again. No feature relaxes this.
@@ -17,10 +17,14 @@ from pathlib import Path
 
 import ledger
 from payload import SHARED
-from scenario import Scenario
+from scenario import LONG_SECONDS, Scenario
 
-COPYING = ("delays", "retries", "backoff", "dead_letters", "max_attempts")  # assign new seqs
+# The features that can assign a new seq to an item.
+COPYING = ("delays", "long_delays", "retries", "backoff", "dead_letters", "max_attempts")
 CLOCK_SLACK_NS = 5_000_000  # delays are stored as wall-clock times
+ROUNDING_NS = 70_000_000  # The due time of a retry is rounded up when it is stored.
+# A stopped producer or a slow flush can briefly hide later items, so a few reserves may time out.
+TIMEOUTS_ALLOWED = 10
 
 
 @dataclass
@@ -34,7 +38,10 @@ class Delivery:
     n: int
     consumer: int
     origin: int  # the seq in the item's id
+    began: int = 0  # when the reserve call began
+    role_began: int = 0  # when the consumer got its role
     nacked: bool = False
+    ready_by: int | None = None  # when the item was ready again after its nack, at the latest
     maybe_acked: bool = False
     acked_at: int | None = None
 
@@ -56,6 +63,7 @@ class Puts:
 
     accepted: dict[tuple[int, int], int] = field(default_factory=dict)  # the seq
     due: dict[tuple[int, int], int] = field(default_factory=dict)
+    ready_by: dict[tuple[int, int], int] = field(default_factory=dict)
     refused: set[tuple[int, int]] = field(default_factory=set)
 
 
@@ -66,10 +74,12 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
     for path in directory.glob("producer-*"):
         producer = int(path.name.rpartition("-")[2])
         for kind, *fields in ledger.read(path):
-            n, count, value = map(int, fields)
+            n, count, value, *ready_by = map(int, fields)
             for i in range(count):
                 if kind == "a":
                     puts.accepted[producer, n + i] = value + i
+                    if ready_by:
+                        puts.ready_by[producer, n + i] = ready_by[0]
                 elif kind == "w":
                     puts.due[producer, n + i] = value
                 elif kind == "x":
@@ -85,26 +95,44 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
     return puts
 
 
-def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[Delivery]:
-    """Return all deliveries in time order, and check that no two consumers overlapped."""
+@dataclass
+class Reserves:
+    """What the consumers recorded. Each list is in time order."""
+
+    deliveries: list[Delivery]
+    timeouts: list[int]  # when each reserve that returned no item began
+    roles: list[int]  # when each consumer got its role
+
+
+def _reserves(directory: Path, scenario: Scenario, verdict: Verdict) -> Reserves:
+    """Read the consumers' ledgers, and check that no two consumers overlapped."""
+    timeouts: list[int] = []
     found: list[Delivery] = []
     # The periods in which the consumer role was held, as (start time, end time, consumer ID).
     roles: list[tuple[int, int, int]] = []
     for path in directory.glob("consumer-*"):
         consumer = int(path.name.rpartition("-")[2])
         open_: dict[int, Delivery] = {}
-        began = last = 0
+        began = last = called = 0
         for kind, at, *rest in ledger.read(path):
             last = int(at)
             if kind == "r":
                 began = last
+            elif kind == "q":
+                called = last
+            elif kind == "i":
+                timeouts.append(last)
+            elif kind == "f":
+                open_[int(rest[0])].ready_by = last + int(rest[1]) + ROUNDING_NS * (rest[1] != "0")
             elif kind == "d":
                 seq, attempts, producer, n = map(int, rest[:4])
                 origin = int(rest[4]) if rest[4:] else seq
                 held = open_.get(seq)
                 if held is not None and not held.nacked and not scenario.uses("leases"):
                     verdict.report(f"seq {seq}: redelivered to consumer {consumer} without a nack")
-                open_[seq] = Delivery(last, seq, attempts, producer, n, consumer, origin)
+                open_[seq] = Delivery(
+                    last, seq, attempts, producer, n, consumer, origin, called, began
+                )
                 found.append(open_[seq])
             elif kind == "n":
                 open_[int(rest[0])].nacked = True
@@ -119,7 +147,8 @@ def _deliveries(directory: Path, scenario: Scenario, verdict: Verdict) -> list[D
         if until > began:
             verdict.report(f"consumers {one} and {other} had the role at the same time")
     verdict.counts["consumer changes"] = max(0, len(roles) - 1)
-    return sorted(found, key=lambda delivery: (delivery.at, delivery.seq))
+    found.sort(key=lambda delivery: (delivery.at, delivery.seq))
+    return Reserves(found, sorted(timeouts), [began for began, _, _ in roles])
 
 
 def _check_redeliveries(
@@ -163,12 +192,65 @@ def _check_order(deliveries: list[Delivery], puts: Puts, verdict: Verdict) -> No
         newest[delivery.producer] = delivery.n
 
 
+def _ready_by(
+    delivery: Delivery, before: Delivery | None, puts: Puts, roles: list[int]
+) -> int | None:
+    """Return a time from which the item was ready until this delivery, or None if it is unknown."""
+    if delivery.attempts != (before.attempts if before else 0) + 1:
+        return None  # A consumer ended before it recorded a delivery.
+    if before is None:
+        own = delivery.seq == delivery.origin
+        return puts.ready_by.get((delivery.producer, delivery.n)) if own else None
+    if before.ready_by is not None or before.consumer == delivery.consumer:
+        return before.ready_by
+    # The consumer ended with the item in flight, or during its nack.
+    successor = roles[bisect_right(roles, before.role_began)]
+    return successor + before.nacked * (int(LONG_SECONDS * 1e9) + ROUNDING_NS)
+
+
+def _check_progress(
+    reserves: Reserves, puts: Puts, boots: list[int], scenario: Scenario, verdict: Verdict
+) -> None:
+    """Check that no reserve left a ready item undelivered.
+
+    Ready items are delivered in seq order. A reserve that begins while an item is ready must
+    therefore neither time out nor return a later item instead.
+    """
+    previous: dict[int, Delivery] = {}
+    # The deliveries whose seq is higher than that of all later ones. The first of them after any
+    # time has the highest seq that was delivered since then.
+    peaks: list[Delivery] = []
+    checked = 0
+    for delivery in reserves.deliveries:
+        since = _ready_by(delivery, previous.get(delivery.seq), puts, reserves.roles)
+        previous[delivery.seq] = delivery
+        if since is not None:
+            checked += 1
+            # A reboot can undo the ack or move of an item, and a new consumer delivers an item that
+            # was waiting to be dead-lettered if max_attempts has been raised.
+            since = max([since + CLOCK_SLACK_NS, *boots[: bisect_right(boots, delivery.at)][-1:]])
+            if scenario.uses("max_attempts") and delivery.attempts > 2:
+                since = max(since, delivery.role_began)
+            at = bisect_right(peaks, since, key=lambda peak: peak.began)
+            if at < len(peaks) and peaks[at].seq > delivery.seq:
+                verdict.report(f"seq {delivery.seq}: was ready, but seq {peaks[at].seq} came first")
+            timeouts = reserves.timeouts
+            missed = bisect_right(timeouts, delivery.at) - bisect_right(timeouts, since)
+            if missed > TIMEOUTS_ALLOWED:
+                verdict.report(f"seq {delivery.seq}: was ready, but {missed} reserves timed out")
+        while peaks and peaks[-1].seq <= delivery.seq:
+            peaks.pop()
+        peaks.append(delivery)
+    verdict.counts["checked for progress"] = checked
+
+
 def judge(directory: Path, scenario: Scenario) -> Verdict:
     """Read all ledgers of one storm and run every check."""
     verdict = Verdict()
     puts = _puts(directory, verdict)
     accepted = puts.accepted
-    deliveries = _deliveries(directory, scenario, verdict)
+    reserves = _reserves(directory, scenario, verdict)
+    deliveries = reserves.deliveries
     boots = [int(at) for _, at in ledger.read(directory / "boots")]
     where: dict[tuple[int, int], int] = {}
     for delivery in deliveries:
@@ -195,6 +277,10 @@ def judge(directory: Path, scenario: Scenario) -> Verdict:
             )
     _check_redeliveries(deliveries, boots, scenario, verdict)
     _check_order(deliveries, puts, verdict)
+    _check_progress(reserves, puts, boots, scenario, verdict)
+    in_place = {delivery.seq for delivery in last}
+    compacted = {accepted[key] for key in puts.due.keys() & accepted.keys()} - in_place
+    verdict.counts["compacted before delivery"] = len(compacted)
     verdict.counts["delayed"] = len(puts.due)
     verdict.counts["refused"] = len(puts.refused)
     verdict.counts["copies"] = sum(delivery.seq != delivery.origin for delivery in last)

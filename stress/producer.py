@@ -20,7 +20,7 @@ import mpqueue
 import payload
 from encoding import open_queue
 from ledger import Ledger
-from scenario import CODECS, Scenario
+from scenario import CODECS, LONG_SECONDS, Scenario
 
 BATCH_ITEM = 3_000  # Larger items are not batched, so that a batch fits in half a segment.
 LONG_BATCH = 330
@@ -95,6 +95,11 @@ def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> Non
         delay = 0.0
         if scenario.uses("delays") and len(bodies) < long_batch // 2 and choices.random() < 0.1:
             delay = choices.choice((0.001, 0.03, 0.2))
+        # A few small delayed items in each segment make the consumer detach and compact segments.
+        small = len(bodies) < long_batch // 2 and len(bodies[0]) <= BATCH_ITEM
+        if scenario.uses("long_delays") and small and choices.random() < 0.05:
+            delay = choices.uniform(0.2, LONG_SECONDS)
+        if delay:
             ledger.write(f"w {n} {len(bodies)} {time.monotonic_ns() + int(delay * 1e9)}\n")
         try:
             try:
@@ -105,7 +110,7 @@ def run(queue: str, ledger_path: Path, producer: int, scenario: Scenario) -> Non
                     first = q.put_many(bodies, delay=delay)[0]
             finally:
                 interruptible = False
-            ledger.write(f"a {n} {len(bodies)} {first}\n")
+            ledger.write(f"a {n} {len(bodies)} {first} {time.monotonic_ns() + int(delay * 1e9)}\n")
         except KeyboardInterrupt:
             interruptible = False
         except mpqueue.NoSpace:

@@ -13,10 +13,11 @@ from typing import Any
 
 CYCLE = 8
 POLICIES = ("group", "interval", "sync", "none")
+LONG_SECONDS = 2.0  # The longest hold or delay, which spans many segments and several consumers.
 _DEFAULTS, _STEADY = 0, 2  # positions in the cycle
 
 _OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
-    "small_segments": {"segment_size": (1 << 16,), "max_segments": (5, 12)},
+    "small_segments": {"segment_size": (1 << 16,), "max_segments": (5, 12, 40)},
     "capacity": {"capacity": (1000, 3000)},
     "backoff": {"backoff": ((0.01,), (0.001, 0.05)), "backoff_jitter": (0, 0.5)},
     "leases": {"lease_timeout": (0.05, 0.2)},
@@ -28,11 +29,12 @@ CODECS = frozenset({"codec", "compression", "encryption"})
 FEATURES = (
     *_OPTIONS,
     *sorted(CODECS),
-    *("batches", "delays", "retries", "dead_letters"),
+    *("batches", "delays", "retries", "dead_letters", "long_holds", "long_delays"),
     *("full_disk", "reboots", "option_changes", "no_consumer"),
 )
 # These end the long-lived processes or legitimately change how many resources they hold.
 _UNSTEADY = {"reboots", "no_consumer", "option_changes", "dead_letters", "max_attempts"}
+_UNSTEADY |= {"long_holds", "long_delays"}
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 Run this with stress/run.sh. A "storm" runs producers, consumers and CLI commands on one queue and
 sends them SIGKILL and other signals. Under every durability policy, no accepted item may be lost,
-corrupted or redelivered without cause, and no process may hang.
+corrupted or redelivered without cause, no ready item may be withheld, and no process may hang.
 
 To simulate a reboot, the storm kills all processes, changes the boot id (MPQ_BOOT_ID) and then
 kills some processes during recovery. The page cache survives, so even `none` must lose nothing.
@@ -88,7 +88,7 @@ class Storm:
         self.number = 0
         self.boots = Ledger(self.ledgers / "boots")
         self.counts = {"reboots": 0, "stops": 0, "interrupts": 0, "semaphores removed": 0}
-        self.counts |= {"lock holders killed": 0, "lock takeovers": 0}
+        self.counts |= {"lock holders killed": 0, "lock takeovers": 0, "most detached segments": 0}
         self.stopped: tuple[Child, float] | None = None
         self.progress_at = time.monotonic()
         self.seen_bytes = 0
@@ -205,6 +205,8 @@ class Storm:
     def _kill_a_lock_holder(self) -> None:
         """Kill a producer, preferably one that was stopped while it held the header lock."""
         control = Control(self.queue)
+        most = max(self.counts["most detached segments"], control.detached)
+        self.counts["most detached segments"] = most
         members = control.incarnations()
         producers = {child.pid: child for child in self.children.of("producer")}
         victim = self.choices.choice(list(producers.values()))

@@ -77,6 +77,24 @@ def test_only_an_ack_removes_an_item(tmp_path: Path, then: str, lost: bool) -> N
     assert found == ["LOST: producer 1 item 0 was delivered but never acked"] * lost
 
 
+_MS = 1_000_000
+_LATER_ITEM = f"q {900 * _MS}\nd {901 * _MS} 21 1 5 1\nk {902 * _MS} 21\n"
+_TIMEOUTS = f"i {900 * _MS}\n" * (oracle.TIMEOUTS_ALLOWED + 1)
+
+
+@pytest.mark.parametrize("meanwhile", [_LATER_ITEM, _TIMEOUTS], ids=["overtaken", "timeouts"])
+@pytest.mark.parametrize("retried", [False, True])
+@pytest.mark.parametrize("delay_ms", [100, 950])
+def test_a_ready_item_that_is_withheld_is_detected(
+    tmp_path: Path, meanwhile: str, retried: bool, delay_ms: int
+) -> None:
+    first = f"q 301\nd 302 20 1 5 0\nn 303 20\nf 304 20 {delay_ms * _MS}\n" * retried
+    last = f"q {2000 * _MS}\nd {2001 * _MS} 20 {1 + retried} 5 0\nk {2002 * _MS} 20\n"
+    put = "a 0 1 20 250\n" if retried else f"w 0 1 250\na 0 1 20 {delay_ms * _MS}\n"
+    found = _judge(tmp_path, producer_5=put, consumer_6="r 300\n" + first + meanwhile + last)
+    assert [text[:17] for text in found] == ["seq 20: was ready"] * (delay_ms == 100)
+
+
 def test_every_run_covers_all_features_all_policies_and_the_defaults() -> None:
     for first in range(100):
         run = [Scenario.from_seed(first + i) for i in range(CYCLE)]
