@@ -87,14 +87,6 @@ groups:
         annotations:
           summary: "{{ $labels.queue }}: process {{ $value }} is stalled in the middle of a put"
           description: "The unfinished put blocks the consumer. Resume or kill the process."
-      - alert: MpqueueAckWindowFull
-        expr: mpqueue_blocked_on_window == 1
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "{{ $labels.queue }}: delivery is blocked because the ack window is full"
-          description: "The consumer must settle its oldest in-flight item before it receives more."
       - alert: MpqueueSlowFlushes
         expr: >-
           histogram_quantile(0.99, rate(mpqueue_sync_duration_seconds_bucket[10m])) > 0.5

@@ -87,7 +87,6 @@ BOUNDS: dict[str, tuple[object, ...]] = {
     "max_item": ("1 to 2G", 0, (2 << 30) + 1),
     "interval_items": ("1 to 4294967295", 0, 1 << 32),
     "interval": ("above 0", 0),
-    "ack_window": ("multiple of 64 from 64 to 4194304", 0, 65, 4194304 + 64),
     "max_members": ("1 to 65536", 0, 65537),
     "key_window": ("1 to 4194304", 0, 4194305),
     "lease_timeout": ("above 0", 0),

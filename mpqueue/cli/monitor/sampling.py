@@ -189,5 +189,3 @@ def alerts(stats: mpqueue.Stats) -> Iterator[str]:
         yield "no consumer is attached"
     if stats.blocked_on_claim:
         yield f"the consumer is waiting for process {stats.blocked_on_claim} to finish a put"
-    if stats.blocked_on_window:
-        yield "the ack window is full, so delivery is blocked until the oldest item is settled"

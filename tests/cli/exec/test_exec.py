@@ -166,19 +166,6 @@ def test_item_in_backoff_does_not_block_other_items(rig: Rig) -> None:
     assert never.due_at is not None and never.due_at > never.enqueued_at + 3000
 
 
-def test_full_ack_window_does_not_deadlock(tmp_path: Path) -> None:
-    """The queue has more failing items than fit in the ack window."""
-    with mpqueue.Queue(tmp_path / "queue", ack_window=64, durability="none") as q:
-        q.put_many([b"x"] * 100)
-        rig = Rig(q, tmp_path)
-        command = 'echo ${MPQUEUE_ID##*:} >>ran; [ "$MPQUEUE_ATTEMPT" = 2 ]'
-        stderr = rig.run("-j", 4, "--backoff", "300ms", "--", "sh", "-c", command)
-        rig.close()
-        assert sorted(map(int, rig.lines("ran"))) == sorted([*range(1, 101)] * 2)
-        assert stderr.endswith("mpqueue: 100 done, 100 failed attempts, 0 dead letters\n")
-    mpqueue.destroy(tmp_path / "queue")
-
-
 def test_timeout_kills_the_process_group(rig: Rig) -> None:
     rig.q.put_many([b"deaf", b"obeys"])
     command = """
