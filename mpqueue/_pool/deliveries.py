@@ -5,6 +5,10 @@ delivery counts as an attempt only after begin(), so prefetching an item does no
 
 The deliveries have no leases. The supervisor enforces its own timeout, and a lease could expire on
 a healthy job while the supervisor is suspended or overloaded.
+
+The queue enforces the supervisor's limit on attempts. If a supervisor dies while several jobs run,
+the queue therefore delivers each item that has no attempts left once more, with no other item in
+flight, so that only the job that kills the supervisor is dead-lettered.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
-from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
+from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
 
@@ -49,7 +53,6 @@ class Deliveries:
         summary: Summary,
         stop: Callable[[Exception | None], object],
     ) -> None:
-        consumer._supervise()
         self.consumer = consumer
         self._policy = policy
         self._monitor = monitor
@@ -73,21 +76,15 @@ class Deliveries:
         return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
 
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
-        """Return up to `limit` items that have attempts left, or None if no item is ready.
+        """Return up to `limit` items, or None if no item is ready.
 
-        The list is empty if no usable item was found in this call, although more may be ready.
+        The list is empty if the call failed, although items may be ready.
         """
-        items = []
         with self._handling_errors():
             self._options = self.consumer.queue.options
-            items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
-            if not items:
-                return None
-        allowed = self.max_attempts
-        for item in items:
-            if item.attempts > allowed:  # A previous supervisor died during the final attempt.
-                self.reject(item, "attempts", f"all {count(allowed, 'attempt')} were used")
-        return [item for item in items if item.attempts <= allowed]
+            self.consumer._supervise(self.max_attempts)
+            return self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0) or None
+        return []
 
     def is_empty(self) -> bool:
         """Return whether no delayed item remains. Call this only after finding no ready item."""
@@ -141,7 +138,7 @@ class Deliveries:
             return
         self._summary.failed += 1
         limit = self.max_attempts
-        cause = f"{cause}, attempt {item.attempts} of {limit}"
+        cause = f"{cause}, attempt {item.attempts} of {max(limit, item.attempts)}"
         last = item.attempts >= limit
         if last and self._options.max_attempts != limit:
             self.reject(item, reason, cause, details)
@@ -158,10 +155,17 @@ class Deliveries:
 
     def reject(self, item: Item[Any], reason: str, cause: str | None, details: str = "") -> None:
         """Dead-letter an item with `reason`. This is reported only if there is a `cause`."""
-        if item.attempts <= self.max_attempts:
-            self.begin([item])
+        self.begin([item])
         with self._handling_errors():
-            item.dead_letter(reason)
+            try:
+                item.dead_letter(reason)
+            except (Full, NoSpace) as error:
+                # Continue, because settling the other items frees space. Once this item has no
+                # attempts left, the queue itself keeps trying to dead-letter it.
+                text = f"{cause or reason}; it stays in the queue, because dead-lettering failed"
+                self._monitor.report(f"{describe([item])}: {text}: {error}", details)
+                item.nack(_POSTPONE_S, reason=reason)
+                return
             self._summary.dead_lettered += 1
             if cause is not None:
                 self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)

@@ -2,13 +2,15 @@
 
 I1  An offset is the (epoch, sequence number) of the frame that currently stores an item. Offsets
     are unique. A moved item keeps its id but gets a new offset.
-I2  `in_order` returns items in ascending offset order. Only delayed items are delivered out of
-    order, so it moves them to the tail of the queue, where they get new offsets.
+I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed items are delivered
+    out of order, so it moves them to the tail of the queue, where they get new offsets.
 """
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_right
+from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -17,12 +19,13 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.queue import Queue
 from mpqueue._model import extension, layout
 from mpqueue._model.offset import Offset
-from mpqueue.exceptions import Full
+from mpqueue.exceptions import Full, NoSpace
 from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import read_rolls
 
 _EXTENSION = attrgetter("_extension")
 _FULL_RETRY_S = 1.0
+_NO_OFFSET: Offset = (0, 0)
 
 
 class Offsets:
@@ -75,24 +78,76 @@ class Offsets:
         self._until = stats.next_seq
 
 
-def in_order(consumer: Consumer[Any], items: list[Item[Any]]) -> list[Item[Any]]:
-    """Move the delayed items to the tail of the queue and return the other items.
+class Sequencer:
+    """Pass a consumer's items to a sink in ascending offset order."""
 
-    A delayed item can be delivered after items with higher offsets, but a sink needs ascending
-    offsets. Moving the item gives it a new offset that is higher than all others.
-    """
-    if not any(map(_EXTENSION, items)) or not any(map(_is_delayed, items)):
+    def __init__(
+        self, consumer: Consumer[Any], offsets: Offsets, warn: Callable[[str], object]
+    ) -> None:
+        """Take over a consumer that has not reserved any item yet."""
+        consumer._keep_order()
+        self._consumer = consumer
+        self._offsets = offsets
+        self._warn = warn
+        self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
+        self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
+        self._progress = True  # Whether an item was passed on or moved since await_postponed().
+        self._warned = False
+
+    def resume_after(self, last: Offset | None) -> None:
+        """Record the sink's last offset. No item may be in flight."""
+        self._last = last or _NO_OFFSET
+
+    def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
+        """Return the reserved items that the sink can take now. The others are delivered again."""
+        if any(map(_EXTENSION, items)) and any(map(_is_delayed, items)):
+            items = [item for item in items if self._admit(item)]
+        elif items:
+            self._last = max(self._last, self._offsets.of(items[-1]))
+        self._progress |= bool(items)
         return items
-    found = []
-    for item in items:
-        if not _is_delayed(item):
-            found.append(item)
-            continue
-        try:
-            consumer.requeue(item)
-        except Full:  # Retry after other items have been acked and have freed space.
-            item._unreserve(_FULL_RETRY_S)
-    return found
+
+    def _admit(self, item: Item[Any]) -> bool:
+        offset = self._offsets.of(item)
+        if _is_delayed(item):
+            # Move the item even if no later item has overtaken it. After a crash, the sink's offset
+            # would not show whether it was sent or overtaken, so it would have to be sent again.
+            try:
+                self._consumer.requeue(item)
+            except (Full, NoSpace) as error:
+                # That duplicate is preferable to a full queue that cannot be drained.
+                if offset <= self._last:
+                    self._postpone(item, error)
+                    return False
+            else:
+                self._progress = True
+                return False
+        self._last = max(self._last, offset)
+        return True
+
+    def _postpone(self, item: Item[Any], error: Full | NoSpace) -> None:
+        item._unreserve(_FULL_RETRY_S)
+        self._no_space = error
+        if not self._warned:
+            self._warned = True
+            self._warn(f"delayed items are due, but are waiting for space to be moved: {error}")
+
+    def await_postponed(self) -> bool:
+        """Wait until the items that were postponed for lack of space are ready again.
+
+        Call this when no item is ready. Returns False if no item was postponed.
+
+        Raises:
+            Full, NoSpace: No item could be passed on or moved since the previous call.
+        """
+        error, self._no_space = self._no_space, None
+        if error is None:
+            return False
+        if not self._progress:
+            raise error
+        self._progress = False
+        time.sleep(_FULL_RETRY_S)
+        return True
 
 
 def _is_delayed(item: Item[Any]) -> bool:

@@ -1,6 +1,6 @@
 """Reserve ordered batches of items for the forwarder.
 
-I1  Leases are extended while the sink works, so that an outage does not dead-letter items.
+I1  Deliveries have no lease, so that an outage does not dead-letter items.
 I2  Releasing an item does not count as a delivery attempt.
 I3  At most one batch is reserved ahead of the one that is being sent.
 """
@@ -12,11 +12,9 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._sinks.offsets import in_order
-from mpqueue.exceptions import MpqueueError, StaleItem
+from mpqueue._sinks.offsets import Sequencer
+from mpqueue.exceptions import MpqueueError
 from mpqueue.forward.record import Record, Records
-
-_LEASE_S = 86_400.0
 
 
 class Batch(NamedTuple):
@@ -30,9 +28,15 @@ class Feed:
     """Hold the current batch and, when there is a backlog, a prefetched one."""
 
     def __init__(
-        self, consumer: Consumer[Any], records: Records, max_items: int, max_bytes: int
+        self,
+        consumer: Consumer[Any],
+        sequencer: Sequencer,
+        records: Records,
+        max_items: int,
+        max_bytes: int,
     ) -> None:
         self.consumer = consumer
+        self.sequencer = sequencer
         self._records = records
         self._max_items = max_items
         self._max_bytes = max_bytes
@@ -69,25 +73,15 @@ class Feed:
             self._prefetched = None
 
     def _reserve(self, linger: float, timeout: float | None) -> Batch | None:
-        max_items = self._max_items
         while True:
-            lease_s = self.consumer.queue._options()["lease_timeout_ns"] / 1e9
             items = self.consumer.reserve_many(
-                max_items,
-                max_bytes=self._max_bytes,
-                linger=min(linger, lease_s / 4) if lease_s else linger,
-                timeout=timeout,
+                self._max_items, max_bytes=self._max_bytes, linger=linger, timeout=timeout
             )
             if not items:
                 return None
             try:
-                for item in items if lease_s else ():
-                    item.extend_lease(_LEASE_S)
-                if items := in_order(self.consumer, items):
-                    return Batch(items, self._records.of(items))
-            except StaleItem:  # A lease expired while the batch was being collected.
-                _release(items)
-                max_items = max(1, max_items // 2)
+                if ordered := self.sequencer.in_order(items):
+                    return Batch(ordered, self._records.of(ordered))
             except BaseException:
                 _release(items)
                 raise

@@ -27,7 +27,7 @@ from mpqueue._core.consumer import Consumer
 from mpqueue._core.forward_state import State, StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.offsets import Offsets
+from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._util import descriptors, log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
@@ -149,10 +149,12 @@ class Forwarder:
             SinkUnavailable: The sink was unavailable for longer than `retry_timeout`.
             SinkRefused: The sink is misconfigured or does not match this queue.
             SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
+            Full, NoSpace: `once` is set, and there is no space to move a delayed item that is due.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
-            feed = Feed(consumer, self._records, self._batch, self._batch_bytes)
+            sequencer = Sequencer(consumer, self._offsets, self._warn)
+            feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
             confirmed = StateFile(self._queue)
@@ -161,6 +163,7 @@ class Forwarder:
                 while True:
                     try:
                         self._connect(confirmed)
+                        sequencer.resume_after(self._last)
                         self._pump(feed, confirmed, once, heartbeat, interval)
                         return
                     except SinkUnavailable as error:
@@ -221,7 +224,7 @@ class Forwarder:
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
             if self._queue.stats().poisoned:
                 self._queue.flush()  # Raises Poisoned with the reason.
-            if once:
+            if once and not feed.sequencer.await_postponed():
                 return
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 
 import mpqueue
 from mpqueue import reader
-from mpqueue._sinks.offsets import Offsets, in_order
+from mpqueue._sinks.offsets import Offsets, Sequencer
 from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
@@ -25,7 +25,6 @@ from mpqueue.logging import record as records
 BATCH = 1024
 BATCH_BYTES = 8 << 20
 DEFAULT_FORMAT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
-_LEASE_S = 86_400.0
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
 EXAMPLES = """\
@@ -95,7 +94,10 @@ def run(args: argparse.Namespace) -> int:
             return exit_codes.BUSY
         offsets = Offsets(queue)
         with file:
-            if not _last_written_is_unacked(queue, file):
+            sequencer = Sequencer(consumer, offsets, output.report)
+            if _last_written_is_unacked(queue, file):
+                sequencer.resume_after(file.position)
+            else:
                 file.forget_position()
             notifier.notify("READY=1")
             timeout = 0.0 if args.until_empty else notifier.interval
@@ -111,10 +113,10 @@ def run(args: argparse.Namespace) -> int:
                     output.report(str(error))
                     continue
                 if not items:
-                    if args.until_empty:
+                    if args.until_empty and not sequencer.await_postponed():
                         return code
                     continue
-                if not _write(consumer, items, offsets, file, line):
+                if not _write(consumer, items, sequencer, offsets, file, line):
                     code = code or exit_codes.UNDECODABLE
 
 
@@ -148,15 +150,14 @@ def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
 def _write(
     consumer: mpqueue.Consumer,
     reserved: list[mpqueue.Item],
+    sequencer: Sequencer,
     offsets: Offsets,
     file: RotatingFile,
     line: Callable[[mpqueue.Item], bytes],
 ) -> bool:
     """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
     try:
-        for item in reserved:
-            item.extend_lease(_LEASE_S)
-        items = in_order(consumer, reserved)
+        items = sequencer.in_order(reserved)
         entries, times, done = [], {}, []
         for item in items:
             position = offsets.of(item)

@@ -104,11 +104,20 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
     if (entry->attempts < UINT16_MAX)
         entry->attempts++;
     entry->uncounted = false;
-    entry->confirmed = mpq_attempts_exhausted(consumer->queue, entry->attempts) &&
+    entry->confirmed = mpq_attempts_exhausted(consumer, entry->attempts) &&
                        (consumer->in_flight == 1 || entry->seq == consumer->isolation.seq);
     if (entry->confirmed)
         consumer->alone = entry->seq;
     mpq_entry_store(consumer, entry);
+}
+
+void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    if (consumer->alone != 0) /* The item can crash the consumer before its attempt is counted. */
+        end_alone(consumer);
+    if (entry->seq == consumer->isolation.seq)
+        consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */
 }
 
 void mpq_attempts_refund(struct mpq_entry *entry)
@@ -126,16 +135,17 @@ void mpq_attempts_confirm_all(struct mpq_consumer *consumer)
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->uncounted &&
-            mpq_attempts_exhausted(consumer->queue, entry->attempts)) {
+            mpq_attempts_exhausted(consumer, entry->attempts)) {
             entry->confirmed = true;
             mpq_entry_store(consumer, entry);
         }
 }
 
-void mpq_supervise(struct mpq_consumer *consumer)
+void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
     consumer->supervised = true;
+    consumer->supervised_attempts = max_attempts;
     mpq_consumer_unlock_if_local(consumer, locked);
 }
 

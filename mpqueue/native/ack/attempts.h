@@ -20,6 +20,9 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
+/* Records the delivery of an item whose attempt a supervisor will count later. */
+void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
@@ -33,10 +36,17 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry,
                           struct mpq_error *error);
 
-/* Returns true if max_attempts is set and `attempts` has reached it. */
-static inline bool mpq_attempts_exhausted(const struct mpq_queue *queue, uint32_t attempts)
+/* Returns the limit on attempts that applies to this consumer, or 0 if there is none. */
+static inline uint32_t mpq_attempts_limit(const struct mpq_consumer *consumer)
 {
-    const uint32_t limit = mpq_load(queue->control->max_attempts);
+    return MPQ_UNLIKELY(consumer->supervised) ? consumer->supervised_attempts
+                                              : mpq_load(consumer->queue->control->max_attempts);
+}
+
+/* Returns true if there is a limit on attempts and `attempts` has reached it. */
+static inline bool mpq_attempts_exhausted(const struct mpq_consumer *consumer, uint32_t attempts)
+{
+    const uint32_t limit = mpq_attempts_limit(consumer);
     return MPQ_UNLIKELY(limit != 0) && attempts >= limit;
 }
 

@@ -59,6 +59,8 @@ struct mpq_consumer {
     uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
+    bool ordered; /* See mpq_keep_order(). */
+    uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a sparse segment. */

@@ -69,24 +69,34 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
                       : now - mpq_min64(from - due, now);
 }
 
+/* Reads the frame header of a delayed entry. Returns its segment, or NULL if it is unreadable. */
+static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
+                                             const struct mpq_entry *entry,
+                                             struct mpq_frame_info *info)
+{
+    if (entry->state != MPQ_ENTRY_DELAYED || !entry->marked)
+        return NULL;
+    const struct mpq_segment *segment =
+        mpq_held_mapping(consumer, mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position)));
+    if (segment == NULL ||
+        mpq_frame_read(consumer->queue, segment, MPQ_POSITION_OFF(entry->position), entry->seq,
+                       info) != MPQ_FRAME_VALID)
+        return NULL;
+    return segment;
+}
+
 /* Shortens the deadlines of the items that are due sooner after a change of the wall clock. */
 static void recompute_deadlines(struct mpq_consumer *consumer)
 {
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
-        if (entry->state != MPQ_ENTRY_DELAYED || !entry->marked)
-            continue;
-        const uint64_t offset = MPQ_POSITION_OFF(entry->position);
-        const struct mpq_segment *segment =
-            mpq_held_mapping(consumer,
-                             mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position)));
         struct mpq_frame_info info;
-        if (segment == NULL ||
-            mpq_frame_read(consumer->queue, segment, offset, entry->seq, &info) != MPQ_FRAME_VALID)
+        const struct mpq_segment *segment = read_header(consumer, entry, &info);
+        if (segment == NULL)
             continue;
-        const uint64_t deadline =
-            deadline_of(consumer, mpq_frame_due(segment, offset, &info.header),
-                        info.header.enqueued_at);
+        const uint64_t due =
+            mpq_frame_due(segment, MPQ_POSITION_OFF(entry->position), &info.header);
+        const uint64_t deadline = deadline_of(consumer, due, info.header.enqueued_at);
         if (deadline < mpq_heap_key(&consumer->delays, entry))
             mpq_heap_set(&consumer->delays, entry, deadline);
     }
@@ -107,7 +117,7 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t due = mpq_frame_due(segment, offset, header);
-    if (due == 0)
+    if (due == 0 || (consumer->ordered && (header->flags & MPQ_FLAG_DELAYED) == 0))
         return 0;
     if (consumer->delays.count == 0) /* Otherwise the current reserve has already done this. */
         (void)mpq_delays_expire(consumer, NULL);
@@ -169,6 +179,27 @@ mpq_status mpq_delays_poll(struct mpq_consumer *consumer, struct mpq_error *erro
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     if (consumer->delays.count != 0)
         status = mpq_delays_expire(consumer, error);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+static void end_retry_delays(struct mpq_consumer *consumer)
+{
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
+        struct mpq_frame_info info;
+        if (read_header(consumer, entry, &info) != NULL &&
+            (info.header.flags & MPQ_FLAG_DELAYED) == 0)
+            mpq_heap_set(&consumer->delays, entry, 0);
+    }
+}
+
+mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    consumer->ordered = true;
+    end_retry_delays(consumer);
+    status = mpq_delays_expire(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

@@ -27,7 +27,7 @@ static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, ui
         /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
          * lost or moves them to the dead-letter queue. */
         if (entry->state == MPQ_ENTRY_READY &&
-            !(entry->confirmed && mpq_attempts_exhausted(consumer->queue, entry->attempts)) &&
+            !(entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts)) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;
     }

@@ -45,8 +45,8 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     entry->uncounted = true;
     if (!consumer->supervised)
         mpq_attempts_increment(consumer, entry);
-    else if (entry->seq == consumer->isolation.seq)
-        consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */
+    else
+        mpq_attempts_defer(consumer, entry);
     mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
 }
@@ -130,7 +130,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
     isolation->waiting = false;
     for (;;) {
         mpq_status status = next_candidate(consumer, range, out, error);
-        if (status != MPQ_OK || !mpq_attempts_exhausted(consumer->queue, out->attempts) ||
+        if (status != MPQ_OK || !mpq_attempts_exhausted(consumer, out->attempts) ||
             (consumer->peeking && !out->confirmed))
             return status;
         struct mpq_entry *entry = ready_entry(consumer, out);
@@ -158,8 +158,7 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
         return MPQ_EMPTY;
     if (mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer))
         return MPQ_AGAIN;
-    if (MPQ_LIKELY(mpq_load(consumer->queue->control->max_attempts) == 0 &&
-                   consumer->isolation.until_ns == 0))
+    if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);
     return next_with_attempts_left(consumer, range, out, error);
 }

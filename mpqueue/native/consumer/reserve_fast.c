@@ -45,7 +45,7 @@ static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
     return (consumer->ready.count | consumer->idle_waits | consumer->alone) == 0 &&
            !consumer->has_pending_error && !consumer->blocked_on_claim &&
            !mpq_has_leases(consumer) && !mpq_dead_letter_due(consumer) &&
-           mpq_load(queue->control->max_attempts) != 1 &&
+           mpq_attempts_limit(consumer) != 1 &&
            mpq_load(queue->shutdown) != MPQ_SHUTDOWN_IMMEDIATE &&
            (MPQ_LIKELY(consumer->delays.count == 0) ||
             mpq_heap_min(&consumer->delays) > mpq_now(consumer));

@@ -328,7 +328,7 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
     claim->delayed = false;
     for (uint32_t i = 0; i < count; i++) {
         claim->delayed |= items[i].delayed;
-        if (items[i].length > max_item && !is_copy)
+        if (items[i].length > max_item && !is_copy && !queue->stores_dead_letters)
             return mpq_fail(error, MPQ_TOO_LARGE,
                             "%s: an item of %u bytes can never fit: it is larger than max_item "
                             "(%llu bytes); split the item or raise max_item",

@@ -158,15 +158,6 @@ static PyObject *consumer_at_end(PyObject *object, PyObject *Py_UNUSED(ignored))
     return status == MPQ_OK ? PyBool_FromLong(at_end) : error_raise(role->state, status, &error);
 }
 
-static PyObject *consumer_supervise(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct role *role = role_of((struct consumer_object *)object);
-    if (!role)
-        return NULL;
-    mpq_supervise(role->consumer);
-    Py_RETURN_NONE;
-}
-
 static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                                PyObject *kwnames)
 {
@@ -586,9 +577,12 @@ static PyMethodDef consumer_methods[] = {
     {"_at_end", consumer_at_end, METH_NOARGS,
      "_at_end($self, /)\n--\n\n"
      "Return whether the queue is sealed or shut down and every remaining item is in flight."},
-    {"_supervise", consumer_supervise, METH_NOARGS,
-     "_supervise($self, /)\n--\n\n"
+    {"_supervise", consumer_supervise, METH_O,
+     "_supervise($self, max_attempts, /)\n--\n\n"
      "Deliver without leases, and count an attempt only when Item._count_attempt() is called."},
+    {"_keep_order", consumer_keep_order, METH_NOARGS,
+     "_keep_order($self, /)\n--\n\n"
+     "Deliver without leases, and in order except for the items that were put with a delay."},
     {"take", FAST(consumer_take),
      "take($self, /, timeout=None)\n"
      "--\n\n"

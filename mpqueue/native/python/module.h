@@ -440,6 +440,9 @@ static inline void role_release(struct role *role)
 mpq_status role_check(const struct role *role, struct mpq_error *error);
 /* Returns the consumer's role, or raises Closed if the consumer is not open. */
 struct role *role_of(struct consumer_object *consumer);
+/* Consumer._supervise() and Consumer._keep_order(). */
+PyObject *consumer_supervise(PyObject *object, PyObject *max_attempts);
+PyObject *consumer_keep_order(PyObject *object, PyObject *ignored);
 /* Waits until acks are on disk if `durable` or the durability policy requires it. */
 int role_sync(struct role *role, bool durable);
 /* Casts to an Item. Raises TypeError for other types and StaleItem for another consumer's item. */

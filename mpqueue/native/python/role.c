@@ -90,3 +90,23 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline)
         return 0;
     return FAIL_STATUS(self->state, status, &error);
 }
+
+PyObject *consumer_supervise(PyObject *object, PyObject *max_attempts)
+{
+    const unsigned long limit = PyLong_AsUnsignedLong(max_attempts);
+    struct role *role = PyErr_Occurred() ? NULL : role_of((struct consumer_object *)object);
+    if (!role)
+        return NULL;
+    mpq_supervise(role->consumer, limit > UINT32_MAX ? UINT32_MAX : (uint32_t)limit);
+    Py_RETURN_NONE;
+}
+
+PyObject *consumer_keep_order(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct role *role = role_of((struct consumer_object *)object);
+    if (!role)
+        return NULL;
+    struct mpq_error error;
+    const mpq_status status = mpq_keep_order(role->consumer, &error);
+    return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(role->state, status, &error);
+}

@@ -146,6 +146,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     /* The dead-letter queue uses a futex instead of a semaphore. Its header lock is rarely
      * contended, and a named semaphore would be left behind when the queue is deleted. */
     mpq_semaphore_open(opened, NULL);
+    opened->stores_dead_letters = true;
     consumer->dead_letters->queue = opened;
     return MPQ_OK;
 }

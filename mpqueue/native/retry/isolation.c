@@ -6,7 +6,8 @@
  * that crashes the consumer again becomes a dead letter.
  *
  * I1. A suspect holds back other items for at most ISOLATION_NS, so an application that waits for
- *     another item before it settles the suspect does not stall.
+ *     another item before it settles the suspect does not stall. Supervisors and ordered consumers
+ *     never wait in that way, so their suspects stay alone however long they take.
  * I2. Two suspects are never in flight together. */
 #include "retry/isolation.h"
 
@@ -45,7 +46,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     /* Do not restart the time limit while other items stay in flight. One long job would otherwise
      * stop all deliveries once for each suspect. */
     if (consumer->in_flight == 0 || isolation->until_ns == 0)
-        isolation->until_ns = mpq_deadline_after(consumer, ISOLATION_NS);
+        isolation->until_ns = mpq_deliveries_are_timed(consumer)
+                                  ? mpq_deadline_after(consumer, ISOLATION_NS)
+                                  : UINT64_MAX;
     isolation->waiting = consumer->in_flight != 0 && mpq_now(consumer) < isolation->until_ns;
     if (isolation->waiting)
         return MPQ_EMPTY;

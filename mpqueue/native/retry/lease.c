@@ -17,7 +17,7 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
     /* mpq_process_deadlines() has normally reserved the memory, and has reported any failure. */
-    if (ns != 0 && !consumer->supervised &&
+    if (ns != 0 && mpq_deliveries_are_timed(consumer) &&
         mpq_heap_reserve(consumer->queue->io, &consumer->leases))
         mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
 }

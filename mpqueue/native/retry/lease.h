@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Starts the lease of a delivery if lease_timeout is set and the consumer is not supervised. */
+/* Starts the lease of a delivery if lease_timeout is set and applies to this consumer. */
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Returns true if any item has a lease or is about to get one. */

@@ -18,7 +18,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
                              bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (count_attempt && mpq_attempts_exhausted(consumer->queue, entry->attempts))
+    if (count_attempt && mpq_attempts_exhausted(consumer, entry->attempts))
         delay_ns = 0;
     if (!mpq_heap_reserve(consumer->queue->io,
                           delay_ns != 0 ? &consumer->delays : &consumer->ready))

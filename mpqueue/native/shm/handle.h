@@ -100,6 +100,7 @@ struct mpq_queue {
     bool member_is_shared;
     struct mpq_file_lock member_lock;
     bool weak_lock;
+    bool stores_dead_letters; /* max_item does not apply, because the items were accepted before */
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;
