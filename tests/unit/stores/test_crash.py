@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from typing import Any
+from unittest import mock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
@@ -71,6 +73,13 @@ class Program:
     durability=st.sampled_from(["sync", "group", "none"]),
     max_attempts=st.sampled_from([None, 2]),
 )
+@example(  # The second nack delays the item.
+    steps=[(step, 0) for step in ("put", "reserve", "nack", "reserve", "nack")],
+    dies_at=0,
+    lost=0,
+    durability="sync",
+    max_attempts=None,
+)
 @settings(max_examples=250, deadline=None)
 def test_guarantees_hold_after_a_crash_at_any_commit(
     steps: list[tuple[str, int]],
@@ -94,7 +103,9 @@ def test_guarantees_hold_after_a_crash_at_any_commit(
     left = store.survivor(lost)
     last_kept_commit = len(store.log) - lost
     again = StoreQueue(left, durability=durability)
-    with again.consumer() as consumer:
+    # Advance the clock past the backoff, so that delayed items are delivered too.
+    later = time.time_ns() + 3600 * 10**9
+    with mock.patch("time.time_ns", return_value=later), again.consumer() as consumer:
         found = [item.body for item in consumer.drain(ack="on_read")]
     dead = [letter.body for letter in again.dead]
     present = found + dead
@@ -179,7 +190,9 @@ def test_crash_with_concurrent_producers_loses_nothing(durability: Any, dies_at:
     for thread in threads:
         thread.join()
     again = StoreQueue(store.survivor(0))
-    with again.consumer() as consumer:
+    # Advance the clock past the backoff, so that delayed items are delivered too.
+    later = time.time_ns() + 3600 * 10**9
+    with mock.patch("time.time_ns", return_value=later), again.consumer() as consumer:
         found = {item.body for item in consumer.drain(ack="on_read")}
     assert accepted - doubtful <= found
     assert found.isdisjoint(acked)
