@@ -31,6 +31,8 @@ with mpqueue.Queue(path) as queue:
             keys = [f"{name}:{n + i}" for i in range(5)]
             seqs = queue.put_many([b"y" * (n * 131 % 5000)] * 5, keys=keys)
         print(*seqs, flush=True)
+    print(flush=True)
+    sys.stdin.read()  # Stay alive, so that a slow parent can still kill this process.
 """
 
 
@@ -44,6 +46,7 @@ def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: i
     def start(name: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [sys.executable, "-P", "-c", CHILD, str(spool), name, str(ITEMS)],
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
@@ -69,7 +72,7 @@ def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: i
                 name = rng.choice(list(children))
                 child = children[name]
                 assert child.stdout is not None
-                text = child.stdout.readline()
+                text = child.stdout.readline().strip()
                 seqs = [int(word) for word in text.split()]
                 if text:
                     assert reported.setdefault((name, line[name]), seqs) == seqs
@@ -78,12 +81,13 @@ def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: i
                     take(consumer)
                 if text and (left[name] == 0 or rng.random() < 0.9):
                     continue
-                child.kill()
-                child.stdout.close()
-                if child.wait() == 0:
+                if text:
+                    child.kill()
+                child.communicate()
+                assert child.returncode == (-signal.SIGKILL if text else 0)
+                if not text:
                     del children[name]
                 else:
-                    assert child.returncode == -signal.SIGKILL
                     left[name] -= 1
                     line[name] = 0
                     children[name] = start(name)
