@@ -60,7 +60,8 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
     uint64_t due = 0;
     if (entry->state == MPQ_ENTRY_DELAYED) {
         due = mpq_delay_due(consumer, entry);
-        mpq_atomic_max(&consumer->queue->control->delayed_end, entry->position + 1);
+        mpq_atomic_max(&consumer->queue->control->delayed_end,
+                       entry->position + (entry->extent >> 5));
         consumer->cursor_dirty = true;
     }
     mpq_held_write(consumer, entry->position,
