@@ -60,7 +60,7 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     *waits = consumer->idle_waits;
     *interval_ns = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));
     mpq_mutex_unlock(&consumer->mutex);
-    return ready;
+    return ready || *interval_ns == 0; /* A deadline may have passed since the check for work. */
 }
 
 enum head { HEAD_NONE, HEAD_UNREADABLE, HEAD_VALID };
