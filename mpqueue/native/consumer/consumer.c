@@ -234,6 +234,8 @@ static mpq_status wait_for_local_consumer(struct mpq_queue *queue, const struct 
 mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
                              struct mpq_consumer **consumer, struct mpq_error *error)
 {
+    struct mpq_error local;
+    error = error != NULL ? error : &local;
     mpq_status status = mpq_enter(queue, call, error);
     if (status != MPQ_OK)
         return status;

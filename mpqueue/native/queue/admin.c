@@ -148,20 +148,29 @@ static void release_exclusive(struct exclusive *exclusive)
 }
 
 /* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
- * closing a consumer. If the queue is too corrupt to open, the repair uses the existing cursor. */
-static void persist_acks(const struct mpq_open_args *args, const struct mpq_call *call)
+ * closing a consumer. If the queue is too corrupt to open, the repair uses the existing cursor.
+ * The consumer records the loss of any held items that it cannot find, so that loss is returned. */
+static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
+                                             const struct mpq_call *call)
 {
+    struct mpq_repair_report found = {0};
+    struct mpq_error loss;
     const struct mpq_call now = {0, call->check, call->arg};
     struct mpq_queue *queue;
     struct mpq_consumer *consumer;
     if (mpq_open(args, call, &queue, NULL) != MPQ_OK)
-        return;
+        return found;
+    const uint64_t saved = mpq_load(queue->control->corrupt_saved);
     if (mpq_consumer_open(queue, &now, &consumer, NULL) == MPQ_OK) {
+        if (mpq_take_pending_loss(consumer, &loss))
+            found.lost_items = loss.lost_items;
+        found.quarantined = mpq_load(queue->control->corrupt_saved) - saved;
         (void)mpq_consumer_close(consumer, NULL);
         mpq_consumer_free(consumer);
     }
     (void)mpq_close(queue, call, NULL);
     mpq_free(queue);
+    return found;
 }
 
 static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
@@ -170,8 +179,7 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
 {
     struct exclusive exclusive = {.queue = NULL};
     memset(report, 0, sizeof *report);
-    if (!dry_run)
-        persist_acks(args, call);
+    const struct mpq_repair_report found = dry_run ? *report : persist_acks(args, call);
     mpq_status status = acquire_exclusive(&exclusive, args, call, "repair", error);
     struct mpq_meta_slot meta;
     char boot_id[40];
@@ -185,6 +193,8 @@ static mpq_status repair_one(const struct mpq_open_args *args, bool dry_run,
         status = mpq_rebuild(exclusive.queue, &meta, boot_id, &options, report, error);
     }
     release_exclusive(&exclusive);
+    report->lost_items += found.lost_items;
+    report->quarantined += found.quarantined;
     return status;
 }
 
