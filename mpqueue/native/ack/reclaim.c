@@ -64,6 +64,18 @@ static int delete_file(struct mpq_queue *queue, const char *name)
     return rc;
 }
 
+/* Records in the segment that later segments may be missing. Returns false if the segment has no
+ * valid roll record. */
+static bool flag_detached(struct mpq_queue *queue, struct mpq_segment *mapping)
+{
+    struct mpq_roll roll;
+    if (mapping == NULL || !mpq_roll_read(queue, mapping, &roll))
+        return false;
+    roll.detached = 1;
+    mpq_roll_write(queue, mapping, &roll);
+    return true;
+}
+
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
 {
     struct mpq_control *control = queue->control;
@@ -72,6 +84,11 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     const bool known = mpq_load(entry->generation) == generation;
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation);
     if (*kept) {
+        /* The flag is not synced. Without it, a recovery that has no cursor would merely report the
+         * reclaimed segments after this one as lost. */
+        mpq_guarded_lock(queue);
+        (void)flag_detached(queue, mpq_segment_map(queue, generation, NULL));
+        mpq_guarded_unlock(queue);
         atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
         return true;
     }
@@ -152,11 +169,8 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     /* Only reclamation removes a record, so the mapping stays valid after the unlock. */
     struct mpq_segment *mapping = mpq_held_segment(consumer, generation)->mapping;
     mpq_mutex_unlock(&consumer->mutex);
-    struct mpq_roll roll;
-    if (mapping == NULL || !mpq_roll_read(queue, mapping, &roll))
+    if (!flag_detached(queue, mapping))
         return true;
-    roll.detached = 1;
-    mpq_roll_write(queue, mapping, &roll);
     if (queue->io->msync(queue->io, mapping->base, MPQ_SEGMENT_FIRST) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
         return false;

@@ -179,8 +179,8 @@ struct mpq_roll {
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
-    /* 1 once the segment has left the ring because it contains held items. Later segments may have
-     * been reclaimed since. Recovery needs this only if the cursor file is lost. */
+    /* 1 once the segment has left the ring and its file remains, for held items or for reuse. Later
+     * segments may have been reclaimed. Recovery needs this only if the cursor file is lost. */
     uint64_t detached;
     uint64_t reserved[6];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
