@@ -46,6 +46,13 @@ static inline uint64_t test_seed(int argc, char **argv)
     return seed;
 }
 
+/* Advances the generator's state and returns a number below `limit`. */
+static inline uint64_t random_below(uint64_t *state, uint64_t limit)
+{
+    *state = *state * 6364136223846793005ULL + 1442695040888963407ULL;
+    return (*state >> 33) % limit;
+}
+
 #define RUN(test)                                                                                  \
     do {                                                                                           \
         test();                                                                                    \

@@ -240,7 +240,7 @@ static void a_large_item_skips_segments_that_are_too_small(void)
         CHECK_STATUS(mpq_put(queue, &large, &now, &seq, &ticket, &error), MPQ_FULL, error);
         do /* Let the consumer scan past the small segments. */
             CHECK(nothing_ready(consumer));
-        while (MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).floor_position) <
+        while (MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position) <
                tail + 2);
         CHECK_STATUS(mpq_consumer_sync(consumer, &error), MPQ_OK, error);
         const struct mpq_call soon = {.deadline_ns = mpq_monotonic_ns() + 10000 * MPQ_MS};

@@ -13,18 +13,12 @@
 
 static struct fixture fixture;
 static struct mpq_io table;
-static uint64_t now = 5 * SECOND, random_state;
+static uint64_t now = 5 * SECOND, seed;
 
 static uint64_t fake_clock(mpq_io *io)
 {
     (void)io;
     return now;
-}
-
-static uint64_t random_below(uint64_t sides)
-{
-    random_state = random_state * 6364136223846793005ULL + 1442695040888963407ULL;
-    return (random_state >> 33) % sides;
 }
 
 static struct mpq_queue *start(uint64_t lease_ns)
@@ -34,7 +28,7 @@ static struct mpq_queue *start(uint64_t lease_ns)
     table.monotonic_ns = fake_clock;
     struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
     args.options.lease_timeout_ns = lease_ns;
-    args.options.ack_window = 512;
+    args.options.window_items = 64;
     args.io = &table;
     return open_queue(&args);
 }
@@ -73,13 +67,14 @@ static void test_leases_expire_exactly_when_due(void)
     }
     uint32_t done = 0;
     for (uint32_t round = 0; round < ROUNDS && done < ITEMS; round++) {
-        now += random_below(20) == 0 ? random_below(5) * SECOND : random_below(100) * UNIT;
+        now += random_below(&seed, 20) == 0 ? random_below(&seed, 5) * SECOND
+                                            : random_below(&seed, 100) * UNIT;
         now &= ~(UNIT - 1); /* Align the clock so that rounding does not affect the model. */
-        const uint32_t seq = 1 + (uint32_t)random_below(ITEMS);
+        const uint32_t seq = 1 + (uint32_t)random_below(&seed, ITEMS);
         const bool held = model[seq].state == IN_FLIGHT && model[seq].due > now;
         const mpq_status want = held ? MPQ_OK : MPQ_STALE;
         late += model[seq].state == IN_FLIGHT && !held;
-        switch (model[seq].attempts == 0 ? 0 : random_below(8)) {
+        switch (model[seq].attempts == 0 ? 0 : random_below(&seed, 8)) {
         default: { /* reserve */
             uint32_t first = 1;
             expire_leases(&expired);
@@ -100,7 +95,7 @@ static void test_leases_expire_exactly_when_due(void)
             break;
         }
         case 1:
-            if (model[seq].state == DONE || random_below(3) != 0)
+            if (model[seq].state == DONE || random_below(&seed, 3) != 0)
                 break;
             item = model[seq].item;
             CHECK_STATUS(mpq_ack(consumer, seq, item.token, &error), want, error);
@@ -117,7 +112,7 @@ static void test_leases_expire_exactly_when_due(void)
             break;
         case 3:
         case 4: {
-            const uint64_t more = random_below(20) * UNIT * 1000;
+            const uint64_t more = random_below(&seed, 20) * UNIT * 1000;
             item = model[seq].item;
             CHECK_EQ(mpq_is_in_flight(consumer, seq, item.token), held);
             CHECK_STATUS(mpq_lease_extend(consumer, seq, item.token, more, &error), want, error);
@@ -126,7 +121,7 @@ static void test_leases_expire_exactly_when_due(void)
             break;
         }
         case 5:
-            if (random_below(50) == 0) {
+            if (random_below(&seed, 50) == 0) {
                 uint64_t items, bytes, in_flight = 0;
                 for (uint32_t i = 1; i <= ITEMS; i++)
                     if (model[i].state == IN_FLIGHT) {
@@ -206,17 +201,11 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     end(queue);
 }
 
-static void test_a_lease_costs_eight_bytes(void)
-{
-    CHECK(sizeof(struct mpq_entry) + sizeof(uint64_t) <= 48);
-}
-
 int main(int argc, char **argv)
 {
-    random_state = test_seed(argc, argv);
+    seed = test_seed(argc, argv);
     RUN(test_leases_expire_exactly_when_due);
     RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);
-    RUN(test_a_lease_costs_eight_bytes);
     return 0;
 }

@@ -1,0 +1,108 @@
+/* test_isolation.c - Test which items become dead letters after the consumer crashes. */
+#include <sys/wait.h>
+
+#include "timed.h"
+
+#define LIMIT (10 * SECOND)
+
+/* Lets another process reserve the items from `first` up to `end` and then die. */
+static void crash_with(uint32_t first, uint32_t end)
+{
+    int status;
+    detach();
+    const pid_t child = fork();
+    if (child == 0) {
+        attach();
+        for (uint32_t id = first; id < end; id++)
+            (void)take(id);
+        _exit(0);
+    }
+    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    attach();
+}
+
+/* Leaves `suspects` suspects, followed by two items that were never delivered. */
+static void prepare(uint32_t suspects)
+{
+    start(4, 1);
+    for (uint32_t id = 0; id < suspects + 2; id++)
+        PUT(id, 8, 0);
+    crash_with(0, suspects);
+}
+
+static void an_item_that_was_alone_is_not_retried(void)
+{
+    prepare(1);
+    ack(take(1));
+    ack(take(2));
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
+/* There are more suspects than the ack window covers, so some of them are held. */
+static void only_the_suspect_that_crashes_again_becomes_a_dead_letter(void)
+{
+    const uint32_t suspects = 2 * WINDOW, guilty = 5;
+    prepare(suspects);
+    for (uint32_t id = 0; id < suspects; id++) {
+        if (id == guilty) {
+            crash_with(id, id + 1);
+            continue;
+        }
+        const struct delivery delivery = take(id);
+        CHECK_EQ(delivery.attempts, 2);
+        CHECK_EMPTY();
+        ack(delivery);
+    }
+    (void)take(suspects);
+    (void)take(suspects + 1);
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
+static void a_suspect_withholds_other_items_for_a_limited_time(void)
+{
+    prepare(2);
+    const struct delivery slow = take(0);
+    monotonic += LIMIT - 1;
+    CHECK_EMPTY();
+    monotonic += 1;
+    ack(take(2));
+    ack(take(3));
+    monotonic += LIMIT;
+    CHECK_EMPTY(); /* Two suspects are never in flight together. */
+    ack(slow);
+    monotonic += SECOND;
+    ack(take(1));
+    CHECK_EQ(stats().depth + stats().dead_items, 0);
+    end();
+}
+
+static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
+{
+    start(4, 1);
+    PUT(0, 8, SECOND);
+    for (uint32_t id = 1; id < 4; id++)
+        PUT(id, 8, 0);
+    crash_with(1, 3);
+    monotonic += SECOND;
+    (void)take(0);
+    CHECK_EMPTY();
+    monotonic += LIMIT - 1;
+    CHECK_EMPTY();
+    monotonic += 1;
+    for (uint32_t id = 1; id < 4; id++) /* The same long job does not cause a second wait. */
+        ack(take(id));
+    end();
+}
+
+int main(void)
+{
+    RUN(an_item_that_was_alone_is_not_retried);
+    RUN(only_the_suspect_that_crashes_again_becomes_a_dead_letter);
+    RUN(a_suspect_withholds_other_items_for_a_limited_time);
+    RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
+    return 0;
+}
