@@ -127,7 +127,8 @@ static uint64_t window_bytes(void)
 {
     const struct memory_file *meta = memory_find(&memory_world, "meta");
     const struct mpq_meta_slot *slot = meta == NULL ? NULL : (const void *)meta->data;
-    const uint64_t window = slot == NULL || meta->bytes < MPQ_PAGE ? 64 : slot->options.ack_window;
+    const uint64_t window =
+        slot == NULL || meta->bytes < MPQ_PAGE ? 64 : slot->options.window_items;
     return MPQ_CURSOR_SLOT_BYTES(window);
 }
 

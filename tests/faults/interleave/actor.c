@@ -159,7 +159,7 @@ mpq_status actor_attach(const struct actor *actor, struct mpq_queue **queue,
     args.options.segment_size = 65536;
     args.options.max_segments = 8;
     args.options.keep_segments = 1;
-    args.options.ack_window = 64;
+    args.options.window_items = 64;
     args.options.max_members = 8;
     args.options.durability = actor->durability;
     mpq_status status = mpq_open(&args, &forever, queue, error);
