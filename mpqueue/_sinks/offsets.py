@@ -51,9 +51,12 @@ class Offsets:
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
 
     def epochs(self) -> list[int]:
-        """Return the epochs of the remaining segments in ascending order, or the current epoch."""
-        self._refresh()
-        return sorted({epoch for _, epoch in self._starts})
+        """Return every epoch since the last reclaimed segment, in ascending order."""
+        epochs: set[int] = set()
+        for roll in read_rolls(Path(self._queue.path)):
+            # Segments of any epoch may be missing after a detached segment.
+            epochs = set() if roll.detached else epochs | {roll.epoch}
+        return sorted(epochs)
 
     def first_own(self) -> int:
         """Return the first sequence number assigned since this queue was last copied.

@@ -78,32 +78,42 @@ def oldest_kept(queue: Queue[Any]) -> int:
 
 
 def missing(queue: Queue[Any], after: int, until: int) -> int:
-    """Count the seqs in (after, until] that are corrupt or absent between the remaining segments.
+    """Count the seqs in (after, until] that are corrupt or are not in the remaining segments.
 
-    Segment files that are kept for reuse still hold old items, but newer files may already have
-    been reused. The sequence numbers in the remaining files are therefore not always contiguous.
+    Those segments are not always consecutive. Detached segments and files that are kept for reuse
+    can outlast newer ones.
     """
-    total = 0
+
+    def overlap(first: int, end: int) -> int:
+        return max(0, min(end, until + 1) - max(first, after + 1))
+
+    # A new epoch skips sequence numbers, which must not count as lost.
+    found = sum(overlap(roll.previous_seq, roll.base_seq) for roll in read_rolls(Path(queue.path)))
     with reader.inspect(queue.path) as view:
         for frame in view.scan(deep=True, settled=True):
             if frame.seq > until:
                 break
-            if frame.kind in (CORRUPT, LOST):
-                total += max(0, min(frame.seq + frame.span, until + 1) - max(frame.seq, after + 1))
-    return total
+            if frame.kind not in (CORRUPT, LOST):
+                found += overlap(frame.seq, frame.seq + frame.span)
+    return max(0, until - after - found)
 
 
 def retained(queue: Queue[Any], after: Offset, until: Offset) -> Iterator[Record]:
     """Yield the acked records in (after, until] that the queue's files still contain."""
     with reader.inspect(queue.path) as view:
+        copies = {
+            found.id: found.seq
+            for found in view.items(after[1] + 1, unacked_only=False)
+            if not found.id.endswith(f":{found.seq}")
+        }
         for found in view.items(after[1] + 1, unacked_only=False):
             offset = (found.epoch, found.seq)
             if offset > until:
                 return
             if offset <= after or found.state != "settled":
                 continue
-            # Skip a delayed item. It was moved to the tail, and only the moved copy was sent.
-            if layout.EXT_NOT_BEFORE in found.extension:
+            # Skip a delayed item that was moved to the tail, because only its last copy was sent.
+            if layout.EXT_NOT_BEFORE in found.extension and copies.get(found.id, 0) > found.seq:
                 continue
             body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers
             if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":

@@ -61,16 +61,31 @@ def test_each_limit_is_reported_with_a_remedy(
     mpqueue.destroy(path)
 
 
-def test_segments_that_one_item_in_flight_keeps_in_use(spool: Path) -> None:
-    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=4) as q, q.consumer() as c:
-        q.put(b"held")
-        with c.reserve():
-            with contextlib.suppress(mpqueue.Full):
-                while True:
-                    q.put_nowait(bytes(10_000))
-                    c.take()
+@pytest.mark.parametrize("remedy", ["set", "settle", "compact"])
+def test_segments_that_held_items_keep_in_use(spool: Path, remedy: str) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=8) as q, q.consumer() as c:
+        held = []
+        with contextlib.suppress(mpqueue.Full):
+            while True:
+                q.put_nowait(b"held")
+                held.append(c.reserve())
+                q.put_nowait(bytes(40_000))
+                c.take()
+        assert "are kept only for slow" in _blocked(spool)
+        assert f"; settle the {len(held)} items in flight, or run" in _blocked(spool)
+        if remedy == "set":
             _apply_remedy(spool)
-            q.put_nowait(bytes(10_000))
+        elif remedy == "settle":
+            c.ack_many(held)
+        else:
+            for item in held:
+                item.nack(3600)
+            c.close()
+            assert "; start a consumer to compact" in _blocked(spool)
+            with q.consumer() as other:
+                assert other.reserve(0) is None
+        q.put(bytes(40_000), timeout=30)
+        assert main(["doctor", str(spool)]) == 0
 
 
 def test_a_sealed_queue_is_not_healthy(spool: Path) -> None:
@@ -78,25 +93,6 @@ def test_a_sealed_queue_is_not_healthy(spool: Path) -> None:
         q.seal()
         _apply_remedy(spool, code=3)
         q.put_nowait(b"x")
-
-
-def test_the_limit_on_delayed_items(spool: Path) -> None:
-    with mpqueue.Queue(spool, ack_window=64) as q:
-        q.put_many([b"x"] * 31, delay=3600)
-        assert main(["doctor", str(spool)]) == 0
-        q.put(b"x", delay=3600)
-        assert "puts with a delay are refused" in _blocked(spool)
-
-
-def test_a_full_ack_window(spool: Path) -> None:
-    with mpqueue.Queue(spool, ack_window=64) as q, q.consumer() as c:
-        q.put_many([b"x"] * 100)
-        with c.reserve():
-            while items := c.reserve_many(100, timeout=0):
-                c.ack_many(items)
-            assert "ack or dead-letter the oldest item" in _blocked(spool)
-        c.take()
-        assert main(["doctor", str(spool)]) == 0
 
 
 @pytest.mark.parametrize("field", ["owner", "flush_owner", "blocked_on_claim"])

@@ -166,6 +166,47 @@ def test_item_in_backoff_does_not_block_other_items(rig: Rig) -> None:
     assert never.due_at is not None and never.due_at > never.enqueued_at + 3000
 
 
+@pytest.mark.parametrize("limit", ["queue", "command line"])
+def test_a_command_that_kills_exec_takes_no_other_item_with_it(rig: Rig, limit: str) -> None:
+    options = ["--max-attempts", 1]
+    if limit == "queue":
+        options = []
+        rig.q.set_options(max_attempts=1)
+    rig.q.put_many([b"a", b"b", b"poison", b"c"])
+    command = """
+    read what
+    if [ $what = poison ]; then touch killed; kill -KILL $PPID; fi
+    [ -e killed ] && [ $MPQUEUE_ATTEMPT = 2 -o $what = c ] || sleep 1000
+    """
+    arguments = (*options, "-j", 3, "--until-empty", "--", "sh", "-c", command)
+    assert [rig.start(*arguments).wait() for _ in range(3)] == [-9, -9, 9]
+    assert (rig.dead_letters(), len(rig.q)) == ([(b"poison", "attempts", 2)], 0)
+
+
+@pytest.mark.exhaustive
+def test_a_suspect_runs_alone_for_as_long_as_it_takes(rig: Rig, barrier: Barrier) -> None:
+    """Other consumers isolate a suspect for only 10 seconds."""
+    rig.q.put_many([b"x"] * 2)
+    arguments = ("--max-attempts", 1, "-j", 2, "--until-empty", "--")
+    process = rig.start(*arguments, *barrier.command)
+    barrier.arrival(), barrier.arrival()
+    process.kill()
+    process.wait()
+    rig.q.put(b"new")
+    script = "echo $MPQUEUE_SEQ >>ran; [ $MPQUEUE_SEQ != 1 ] || { sleep 11; echo done >>ran; }"
+    rig.run(*arguments, "sh", "-c", script)
+    assert rig.lines("ran") == ["1", "done", "2", "3"]
+
+
+def test_a_rejected_item_that_cannot_be_stored_does_not_stop_the_others(rig: Rig) -> None:
+    with mpqueue.Queue(Path(rig.q.path, "dead"), capacity=1) as dead:
+        dead.put(b"earlier")
+    rig.q.put_many([b"data", b"ok"])
+    stderr = rig.run("--max-attempts", 1, "--", "sh", "-c", STATUS_SCRIPT)
+    assert "it stays in the queue, because dead-lettering failed" in stderr
+    assert (rig.lines("ran"), len(rig.q)) == (["data 1", "ok 1"], 1)
+
+
 def test_timeout_kills_the_process_group(rig: Rig) -> None:
     rig.q.put_many([b"deaf", b"obeys"])
     command = """

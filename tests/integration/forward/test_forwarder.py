@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import time
 from collections.abc import Sequence
@@ -12,6 +13,8 @@ import pytest
 import mpqueue
 from conftest import OpenQueue, RunPython, roll_back
 from mpqueue import forward, metrics
+from mpqueue._core.forward_state import StateFile
+from mpqueue._sinks import offsets
 from mpqueue._util import backoff
 from mpqueue.cli import main
 
@@ -474,3 +477,66 @@ def test_losses_after_spare_segments_are_counted(open_queue: OpenQueue, reboot: 
     forwarder = run(q, sink)
     assert forwarder.resent == len(sink.records) == 100 - forwarder.lost
     assert run(q, sink).lost == 0
+
+
+def test_a_retry_that_another_consumer_delayed_is_sent_in_order(open_queue: OpenQueue) -> None:
+    """If later items overtook it, the item would be skipped as already sent."""
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"held", b"acked", b"in flight", b"in the window", b"new"])
+    with q.consumer() as c:
+        held, acked, _, in_window = items = c.reserve_many(4)
+        held.nack(3600)
+        acked.ack()
+        in_window.nack(3600)
+    run(q, sink)
+    assert sink.bodies() == [b"held", b"in flight", b"in the window", b"new"]
+    assert [record.offset[1] for record in sink.records] == [items[0].seq, 3, 4, 5]
+
+
+def test_a_full_ring_of_delayed_items_is_drained_and_can_be_resent(open_queue: OpenQueue) -> None:
+    q = open_queue(segment_size=1 << 16, max_segments=8, durability="none", retain=3600)
+    sink, bodies = MemorySink(), []
+    with contextlib.suppress(mpqueue.Full):
+        while True:
+            q.put(b"%2000d" % len(bodies), delay=1e-6, timeout=0)
+            bodies.append(b"%2000d" % len(bodies))
+    run(q, sink)
+    assert (sorted(sink.bodies()), len(q)) == (bodies, 0)
+    sink.records.clear()
+    forwarder = run(q, sink)
+    assert len(set(sink.bodies())) == forwarder.resent >= len(bodies) - forwarder.lost
+
+
+def test_an_overtaken_item_that_cannot_be_moved_is_an_error_and_stays_queued(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def requeue(self: object, item: object) -> None:
+        raise mpqueue.NoSpace("the disk is full")
+
+    q, sink = open_queue(), MemorySink()
+    q.put(b"late", delay=1e-6)
+    q.put(b"1")
+    with q.consumer() as c:
+        late = c.reserve()
+        sink.records.append(forward.Record((q.stats().epoch, c.take().seq), b"1", {}, 0.0))
+        late.release()
+    with contextlib.closing(StateFile(q)) as file:
+        file.save(file.state._replace(offered_epoch=q.stats().epoch, offered_seq=2))
+    monkeypatch.setattr(offsets, "_FULL_RETRY_S", 0.01)
+    with monkeypatch.context() as patch, pytest.raises(mpqueue.NoSpace):
+        patch.setattr(mpqueue.Consumer, "requeue", requeue)
+        run(q, sink)
+    while len(q):
+        run(q, sink)
+    assert sink.bodies() == [b"1", b"late"]
+
+
+def test_losses_after_a_detached_segment_are_counted(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(segment_size=1 << 16, keep_segments=0), MemorySink()
+    q.put(b"held", delay=3600)
+    for _ in range(40):
+        q.put(bytes(20_000))
+    run(q, sink)
+    sink.records.clear()
+    forwarder = run(q, sink)
+    assert 0 < forwarder.resent == len(sink.records) == 40 - forwarder.lost < 40

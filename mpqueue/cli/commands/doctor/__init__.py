@@ -300,9 +300,10 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     used = sum(file.stat().st_size for file in view.path.glob("segment-*"))
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
-    # used, and one more is empty.
+    # used, and one more is empty. Detached segments are only partly used too.
     if options["max_bytes"]:
-        limit = min(limit, options["max_bytes"] + 3 * options["segment_size"])
+        extra = 3 + blockage.detached_segments(view)
+        limit = min(limit, options["max_bytes"] + extra * options["segment_size"])
     growth = max(0, limit - used)
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))
     used += sum(file.stat().st_size for file in others if file.exists())

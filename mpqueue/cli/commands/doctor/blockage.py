@@ -43,7 +43,6 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     yield from _limits(view, counts, now)
     yield from _disk(view)
     if now is not None:
-        yield from _delays(view, now)
         yield from _consumer(view, now)
         yield from _stalled_processes(view)
 
@@ -55,7 +54,7 @@ def _limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str
         depth, backlog = now.depth, now.backlog_bytes
         free = free_bytes_by_limit(control, backlog, depth)
         # A put that finds no space sets space_waiting, and freeing space clears it.
-        refused = bool(control.values["space_waiting"] and depth and not _delay_limit(view, now))
+        refused = bool(control.values["space_waiting"] and depth)
     else:
         depth, backlog = counts.depth, counts.backlog_bytes
         free = _free_after_recovery(view, depth, backlog)
@@ -71,10 +70,36 @@ def _limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str
         return
     used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
-    text += "; consume and ack the oldest items"
+    detached = detached_segments(view) if "max_segments" in reached else 0
+    if detached:
+        text += (
+            f"; {count(detached, 'segment', 'are')} kept only for slow, delayed or retried items"
+        )
+    text += f"; {_ways_to_free_space(now, detached)}"
     if assignments := _valid_assignments(changes, options):
         text += f", or run {command(view, 'set', *assignments)}"
     yield text
+
+
+def _ways_to_free_space(now: Stats | None, detached: int) -> str:
+    if now is None:
+        return "start a consumer"
+    ways = []
+    if now.reserved_items:
+        ways.append(f"settle the {count(now.reserved_items, 'item')} in flight")
+    if now.ready_items:
+        ways.append("consume the ready items")
+    if now.scheduled_items and detached and not now.consumer_attached:
+        ways.append("start a consumer to compact the segments that are mostly empty")
+    elif not ways:
+        ways.append("consume the delayed items when they are due")
+    return " and ".join(ways)
+
+
+def detached_segments(view: Inspection) -> int:
+    """Return the number of detached segments, or 0 if the queue awaits recovery."""
+    control = view.source.control
+    return 0 if control is None else int(control.values["held_segments"])
 
 
 def _segment_files(view: Inspection) -> int:
@@ -125,26 +150,7 @@ def _disk(view: Inspection) -> Iterator[str]:
         yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
 
 
-def _delay_limit(view: Inspection, now: Stats) -> bool:
-    return bool(now.scheduled_items >= view.options["ack_window"] // 2)
-
-
-def _delays(view: Inspection, now: Stats) -> Iterator[str]:
-    if _delay_limit(view, now):
-        yield (
-            f"puts with a delay are refused because {count(now.scheduled_items, 'item', 'are')} "
-            "delayed, which is half of ack_window or more; consume these items when they are due, "
-            "or create a queue with a larger ack_window"
-        )
-
-
 def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
-    if now.blocked_on_window:
-        text = "delivery is blocked because the ack window is full; "
-        if now.reserved_items:
-            yield text + "ack or dead-letter the oldest item in flight, or restart the consumer"
-        else:
-            yield text + "it resumes when the oldest item is due, or there is space to relocate it"
     for member in view.members:
         stopped = member.alive and _state(member.pid, member.start_time) in ("T", "t")
         if stopped and member.role == "consumer" and member.pid == now.consumer_pid:
