@@ -12,11 +12,15 @@ Invariants:
     I3. A record's offset is saved as `State.offered` before the record is sent, so no sink has a
         higher offset in the current epoch. That write is not synced, because only a power failure
         can lose it, and the queue then starts a new epoch.
+
+If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
+A crash before then can make the next forwarder refuse the sink, but cannot make it skip an item.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import time
@@ -107,6 +111,7 @@ class StateFile:
         self._file = descriptors.open_like(*self._paths)
         self._synced = time.monotonic()
         self._changed = False
+        self._unsaved = False
 
     def _fileno(self) -> int:
         # Reopen the file if other code closed its descriptor, as a daemonizing process does.
@@ -116,7 +121,13 @@ class StateFile:
 
     def save(self, state: State) -> None:
         """Write `state`, and sync it if the last sync was at least SYNC_S seconds ago."""
-        os.pwrite(self._fileno(), sector_record.pack(state._asdict()), 0)
+        try:
+            os.pwrite(self._fileno(), sector_record.pack(state._asdict()), 0)
+            self._unsaved = False
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise OSError(error.errno, error.strerror, self._paths[0]) from None
+            self._unsaved = True
         self.state = state
         self._changed = True
         if time.monotonic() - self._synced >= SYNC_S:
@@ -132,5 +143,7 @@ class StateFile:
     def close(self) -> None:
         """Sync the file, ignoring errors, and close it."""
         with contextlib.suppress(OSError):
+            if self._unsaved:
+                self.save(self.state)
             self.sync()
         self._file.close()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import shutil
 import time
 from collections.abc import Sequence
@@ -540,3 +542,20 @@ def test_losses_after_a_detached_segment_are_counted(open_queue: OpenQueue) -> N
     sink.records.clear()
     forwarder = run(q, sink)
     assert 0 < forwarder.resent == len(sink.records) == 40 - forwarder.lost < 40
+
+
+def test_forwarding_starts_on_a_full_disk(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q, sink, pwrite = open_queue(), MemorySink(), os.pwrite
+    q.put(b"x")
+
+    def write_once_drained(descriptor: int, data: bytes, offset: int) -> int:
+        if len(q):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write_once_drained)
+    run(q, sink)
+    with contextlib.closing(StateFile(q)) as file:
+        assert (sink.bodies(), file.state.offset) == ([b"x"], sink.last_offset())
