@@ -59,6 +59,8 @@ class Deliveries:
         self._summary = summary
         self._stop = stop
         self._options = consumer.queue.options
+        # The dead-letter reason of each rejected item for which there was no space, by item ID.
+        self._rejected: dict[str, str] = {}
         self._dead_before = consumer.queue.stats().dead_items
 
     def close(self) -> None:
@@ -78,13 +80,21 @@ class Deliveries:
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
         """Return up to `limit` items, or None if no item is ready.
 
-        The list is empty if the call failed, although items may be ready.
+        The list is empty if no usable item was found in this call, although more may be ready.
         """
+        items = []
         with self._handling_errors():
             self._options = self.consumer.queue.options
             self.consumer._supervise(self.max_attempts)
-            return self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0) or None
-        return []
+            items = self.consumer.reserve_many(limit, max_bytes=max_bytes, timeout=0)
+            if not items:
+                return None
+        if not self._rejected:
+            return items
+        rejected = [item for item in items if item.id in self._rejected]
+        for item in rejected:
+            self.reject(item, self._rejected[item.id], None)
+        return [item for item in items if item not in rejected]
 
     def is_empty(self) -> bool:
         """Return whether no delayed item remains. Call this only after finding no ready item."""
@@ -160,15 +170,24 @@ class Deliveries:
             try:
                 item.dead_letter(reason)
             except (Full, NoSpace) as error:
-                # Continue, because settling the other items frees space. Once this item has no
-                # attempts left, the queue itself keeps trying to dead-letter it.
-                text = f"{cause or reason}; it stays in the queue, because dead-lettering failed"
-                self._monitor.report(f"{describe([item])}: {text}: {error}", details)
-                item.nack(_POSTPONE_S, reason=reason)
+                self._reject_later(item, reason, error)
                 return
+            self._rejected.pop(item.id, None)
             self._summary.dead_lettered += 1
             if cause is not None:
                 self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)
+
+    def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
+        """Postpone dead-lettering an item, because settling the other items can free space."""
+        if item.id not in self._rejected:
+            self._rejected[item.id] = reason
+            self._monitor.report(
+                f"{describe([item])}: {reason}; cannot dead-letter it yet: {error}"
+            )
+        elif self._policy.until_empty and len(self.consumer.queue) <= len(self._rejected):
+            self.release([item])
+            raise error
+        item._unreserve(_POSTPONE_S)
 
     def _delays(self, item: Item[Any]) -> tuple[float, ...]:
         """Return the delay after the item's current attempt, followed by the later delays."""

@@ -88,6 +88,15 @@ def test_segments_that_held_items_keep_in_use(spool: Path, remedy: str) -> None:
         assert main(["doctor", str(spool)]) == 0
 
 
+def test_a_full_dead_letter_queue(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put_many([b"x"] * 2)
+        c.reserve().dead_letter("first")
+        assert main(["set", str(spool / "dead"), "capacity=1"]) == 0
+        _apply_remedy(spool)
+        c.reserve().dead_letter("second")
+
+
 def test_a_sealed_queue_is_not_healthy(spool: Path) -> None:
     with mpqueue.Queue(spool) as q:
         q.seal()

@@ -179,13 +179,15 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     return true;
 }
 
-/* Frees or detaches the segments of the ring below generation `end`. Returns true if any left. */
+/* Frees or detaches the segments of the ring below generation `end`. Returns true if it freed
+ * any. Detaching gives producers no space. */
 static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
     const uint64_t first = mpq_load(control->oldest_generation);
     uint64_t oldest = first;
+    bool freed = false;
     struct mpq_error error;
     while (oldest < end && !retained_in_ring(queue, oldest)) {
         const bool needed = is_needed(consumer, oldest);
@@ -198,11 +200,12 @@ static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
         }
         mpq_counter_add(control->held_segments, needed);
         atomic_store(&control->oldest_generation, ++oldest);
+        freed |= !needed;
         if (!kept)
             unlink_again(queue, oldest - 1);
         mpq_store(control->unreclaimed, 0);
     }
-    return oldest != first;
+    return freed;
 }
 
 /* Returns the first detached segment after generation `after` that can be freed now, or 0. */

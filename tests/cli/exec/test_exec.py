@@ -198,13 +198,12 @@ def test_a_suspect_runs_alone_for_as_long_as_it_takes(rig: Rig, barrier: Barrier
     assert rig.lines("ran") == ["1", "done", "2", "3"]
 
 
-def test_a_rejected_item_that_cannot_be_stored_does_not_stop_the_others(rig: Rig) -> None:
-    with mpqueue.Queue(Path(rig.q.path, "dead"), capacity=1) as dead:
-        dead.put(b"earlier")
-    rig.q.put_many([b"data", b"ok"])
-    stderr = rig.run("--max-attempts", 1, "--", "sh", "-c", STATUS_SCRIPT)
-    assert "it stays in the queue, because dead-lettering failed" in stderr
-    assert (rig.lines("ran"), len(rig.q)) == (["data 1", "ok 1"], 1)
+def test_the_largest_item_becomes_a_dead_letter_after_max_item_is_lowered(rig: Rig) -> None:
+    body, headers = bytes(1 << 20), {"h": "x" * 61_000}
+    rig.q.put(body, headers=headers)
+    rig.q.set_options(max_item=10)
+    rig.run("--", "sh", "-c", "printf %5000s x >&2; exit 65", code=9)
+    assert [(letter.body, letter.headers) for letter in rig.q.dead] == [(body, headers)]
 
 
 def test_timeout_kills_the_process_group(rig: Rig) -> None:
@@ -363,19 +362,19 @@ def test_corrupt_item_is_skipped_and_sets_the_exit_code(rig: Rig) -> None:
     assert "2 done" in stderr
 
 
-def test_full_dead_letter_queue_stops_the_worker(rig: Rig) -> None:
-    """The item stays in the queue and keeps its attempt count."""
+def test_full_dead_letter_queue_stops_the_worker_after_the_other_items(rig: Rig) -> None:
+    """The item stays in the queue, and its command does not run again in the meantime."""
     rig.q.put(b"first")
     rig.run("--", "sh", "-c", "exit 65", code=9)
     dead = rig.q.dead.queue
     assert dead is not None
     dead.set_options(capacity=1)
-    rig.q.put(b"second")
-    assert "full" in rig.run("--", "sh", "-c", "exit 65", code=6)
-    _assert_still_queued(rig, 1)
+    rig.q.put_many([b"data", b"ok"])
+    assert "full" in rig.run("--", "sh", "-c", STATUS_SCRIPT, code=6)
+    assert (rig.lines("ran"), len(rig.q)) == (["data 1", "ok 1"], 1)
     dead.set_options(capacity=None)
     rig.run("--", "sh", "-c", "exit 65", code=9)
-    assert [body for body, _, _ in rig.dead_letters()] == [b"first", b"second"]
+    assert [body for body, _, _ in rig.dead_letters()] == [b"first", b"data"]
 
 
 def test_decrypted_items_are_not_imported_into_a_plain_queue(tmp_path: Path) -> None:

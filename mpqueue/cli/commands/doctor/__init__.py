@@ -115,7 +115,10 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
             yield Advice("warning", "dead", text)
         return
     with inspect(path) as letters:
-        number = letters.counts().ready
+        counts = letters.counts()
+        for text in blockage.limits(letters, counts, read_stats(letters)):
+            yield Advice("warning", "blocked", f"dead letters cannot be stored in {path}: {text}")
+    number = counts.ready
     if number:
         text = f"{count(number, 'dead letter')}; review with `mpqueue dead list`"
         yield Advice("warning", "dead", text)

@@ -40,14 +40,15 @@ def command(view: Inspection, subcommand: str, *words: str) -> str:
 
 def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
-    yield from _limits(view, counts, now)
+    yield from limits(view, counts, now)
     yield from _disk(view)
     if now is not None:
         yield from _consumer(view, now)
         yield from _stalled_processes(view)
 
 
-def _limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
+def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
+    """Check `capacity`, `max_bytes` and `max_segments`."""
     options, control = view.options, view.source.control
     refused = False
     if now is not None and control is not None:
