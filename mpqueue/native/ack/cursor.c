@@ -470,6 +470,7 @@ static void *writer_main(void *argument)
         if (status == MPQ_OK && reclaim)
             mpq_reclaim(consumer);
         mpq_mutex_lock(&consumer->mutex);
+        consumer->held.emptied |= reclaim && status != MPQ_OK; /* The next commit tries again. */
         /* Another thread may have requested reclamation while the cursor was being written. Cancel
          * that request if no segment is left to reclaim. */
         if (!can_reclaim(consumer))

@@ -95,6 +95,7 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
     struct mpq_held *held = &consumer->held;
     mpq_segment_release(segment->mapping);
     consumer->queue->io->free(consumer->queue->io, segment->entries);
+    consumer->queue->io->free(consumer->queue->io, segment->active_bits);
     const struct mpq_held_segment *end = held->segments + --held->count;
     memmove(segment, segment + 1, (size_t)(end - segment) * sizeof *segment);
 }
@@ -189,7 +190,12 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    const bool unflushed = consumer->held.marks_end > mpq_load(queue->control->durable_position);
+    /* The marks of delayed puts count too. If an unfinished batch became a gap, the disk may still
+     * have the marks that its producer had published. */
+    const uint64_t puts_end =
+        mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
+    const bool unflushed =
+        mpq_max64(consumer->held.marks_end, puts_end) > mpq_load(queue->control->durable_position);
     mpq_mutex_unlock(&consumer->mutex);
     /* Under the policies `none` and `interval`, a held item may not be on disk yet. */
     const mpq_status status = unflushed ? mpq_flush_now(queue, error) : MPQ_OK;
@@ -221,6 +227,8 @@ static void count_active(struct mpq_consumer *consumer, struct mpq_held_segment 
                          const struct mpq_entry *entry, int by)
 {
     struct mpq_held *held = &consumer->held;
+    const uint32_t index = (uint32_t)(entry - segment->entries);
+    segment->active_bits[index / 64] ^= 1ULL << index % 64;
     segment->active += (uint32_t)by;
     held->active += (uint64_t)(int64_t)by;
     if (by > 0 && (held->first_active == 0 || entry->seq < held->first_active))
@@ -239,6 +247,11 @@ struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held_segment *segment = mpq_held_segment(consumer, MPQ_POSITION_GEN(from->position));
+    uint64_t *bits = mpq_array_reserve(consumer->queue->io, segment->active_bits, sizeof *bits,
+                                       segment->count / 64, &segment->words_capacity);
+    if (bits == NULL)
+        return NULL;
+    segment->active_bits = bits;
     const bool grows = segment->count == segment->capacity;
     struct mpq_entry *entries =
         mpq_array_reserve(consumer->queue->io, segment->entries, sizeof *entries, segment->count,
@@ -336,9 +349,12 @@ struct mpq_entry *mpq_held_next(struct mpq_consumer *consumer, uint64_t seq, boo
         const struct mpq_held_segment *segment = &held->segments[i];
         if ((active ? segment->active : segment->items) == 0)
             continue;
-        for (uint32_t k = index_in_segment(segment, seq); k < segment->count; k++)
-            if (mpq_entry_matches(&segment->entries[k], active))
+        for (uint32_t k = index_in_segment(segment, seq); k < segment->count; k++) {
+            if (active && segment->active_bits[k / 64] >> k % 64 == 0)
+                k |= 63;
+            else if (mpq_entry_matches(&segment->entries[k], active))
                 return &segment->entries[k];
+        }
     }
     return NULL;
 }
@@ -355,8 +371,10 @@ void mpq_held_free(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
     mpq_held_unmap(consumer);
-    for (uint32_t i = 0; i < consumer->held.count; i++)
+    for (uint32_t i = 0; i < consumer->held.count; i++) {
         io->free(io, consumer->held.segments[i].entries);
+        io->free(io, consumer->held.segments[i].active_bits);
+    }
     io->free(io, consumer->held.segments);
     consumer->held = (struct mpq_held){0};
 }

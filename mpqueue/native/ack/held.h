@@ -12,8 +12,10 @@ struct mpq_held_segment { /* a segment that has marks */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
     struct mpq_entry *entries; /* in seq order; settled entries remain until the segment is freed */
     uint32_t count, capacity;
-    uint32_t items,
-        active; /* entries that are not settled, and those of them that are not delayed */
+    uint32_t items; /* entries that are not settled */
+    uint32_t active; /* entries that are neither settled nor delayed */
+    uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
+    uint32_t words_capacity;
     uint64_t bytes; /* total extent of the unsettled entries */
     uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
     uint64_t last_release; /* the highest release number in this segment */

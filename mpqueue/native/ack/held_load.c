@@ -2,9 +2,10 @@
  * frames below the window start.
  *
  * I1. A release that the consumer record has not counted is undone before any new release is
- * counted. I2. The previous consumer may have died before it synced its marks, so the next cursor
- * write syncs every mark that is found here. I3. Each held item that the record counts is either
- * found or reported as lost. */
+ *     counted.
+ * I2. The previous consumer may have died before it synced its marks, so the next cursor write
+ *     syncs every mark that is found here.
+ * I3. Each held item that the record counts is either found or reported as lost. */
 #include "ack/held_load.h"
 
 #include "base/linux.h"

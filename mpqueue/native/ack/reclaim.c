@@ -64,18 +64,6 @@ static int delete_file(struct mpq_queue *queue, const char *name)
     return rc;
 }
 
-/* Records in the segment that later segments may be missing. Returns false if the segment has no
- * valid roll record. */
-static bool flag_detached(struct mpq_queue *queue, struct mpq_segment *mapping)
-{
-    struct mpq_roll roll;
-    if (mapping == NULL || !mpq_roll_read(queue, mapping, &roll))
-        return false;
-    roll.detached = 1;
-    mpq_roll_write(queue, mapping, &roll);
-    return true;
-}
-
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
 {
     struct mpq_control *control = queue->control;
@@ -87,7 +75,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
         /* The flag is not synced. Without it, a recovery that has no cursor would merely report the
          * reclaimed segments after this one as lost. */
         mpq_guarded_lock(queue);
-        (void)flag_detached(queue, mpq_segment_map(queue, generation, NULL));
+        (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, NULL));
         mpq_guarded_unlock(queue);
         atomic_store(&entry->state, MPQ_STATE(0, MPQ_RING_KEPT));
         return true;
@@ -104,6 +92,19 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     }
     atomic_fetch_add_explicit(&control->segments_removed, 1, memory_order_relaxed);
     return true;
+}
+
+/* Deletes the kept file, if any, that producers can no longer find now that the ring starts at
+ * `oldest`. */
+static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
+{
+    const uint64_t generation = oldest - KEPT_RANGE - 1;
+    uint64_t state = MPQ_STATE(0, MPQ_RING_KEPT);
+    bool kept;
+    if (oldest > KEPT_RANGE && mpq_ring_is_kept(queue, generation) &&
+        atomic_compare_exchange_strong(&mpq_ring_at(queue, generation)->state, &state,
+                                       MPQ_STATE(0, MPQ_RING_EMPTY)))
+        (void)free_segment(queue, generation, &kept);
 }
 
 /* Unlinks a freed segment's name a second time. A stalled producer may create a file with that name
@@ -161,7 +162,7 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
     return needed;
 }
 
-/* Durably records in the segment that later segments may be missing. Returns false on failure. */
+/* Prepares a segment with held items for leaving the ring. Returns false on failure. */
 static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -169,7 +170,7 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     /* Only reclamation removes a record, so the mapping stays valid after the unlock. */
     struct mpq_segment *mapping = mpq_held_segment(consumer, generation)->mapping;
     mpq_mutex_unlock(&consumer->mutex);
-    if (!flag_detached(queue, mapping))
+    if (!mpq_roll_set_detached(queue, mapping))
         return true;
     if (queue->io->msync(queue->io, mapping->base, MPQ_SEGMENT_FIRST) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
@@ -203,6 +204,7 @@ static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
         freed |= !needed;
         if (!kept)
             unlink_again(queue, oldest - 1);
+        expire_kept(queue, oldest);
         mpq_store(control->unreclaimed, 0);
     }
     return freed;

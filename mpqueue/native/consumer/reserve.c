@@ -49,6 +49,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
         mpq_attempts_defer(consumer, entry);
     mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
+    consumer->compacted = false;
 }
 
 /* Reads an item that is ready for redelivery. */
@@ -156,7 +157,7 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct 
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_letter_due(consumer) || mpq_compaction_due(consumer))
+    if (mpq_dead_letter_due(consumer) || (!consumer->compacted && mpq_compaction_due(consumer)))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);

@@ -122,6 +122,16 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
     return false;
 }
 
+bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
+{
+    struct mpq_roll roll;
+    if (segment == NULL || !mpq_roll_read(queue, segment, &roll))
+        return false;
+    roll.detached = 1;
+    mpq_roll_write(queue, segment, &roll);
+    return true;
+}
+
 /* ---- mappings */
 
 void mpq_segment_retain(struct mpq_segment *segment)
@@ -637,8 +647,8 @@ static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
     (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
 }
 
-/* The message lists preallocated empty
- * segments separately, because they count toward the limit but may be too small for the item. */
+/* The message lists preallocated empty segments separately, because they count toward the limit but
+ * may be too small for the item. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error)
 {

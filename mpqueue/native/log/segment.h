@@ -41,6 +41,10 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
+/* Records in the segment that later segments may be missing, without syncing it. Returns false if
+ * `segment` is NULL or has no valid roll record. */
+bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
+
 /* Ensures that the segment is ready for use. This can block, so the caller must hold no locks.
  * Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no further segment. */
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,

@@ -6,8 +6,8 @@
  * frame is read once, and the index is searched only after its earliest due time has passed.
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
- * below its read position. The index is discarded whenever the consumer changes. I2. Every
- * unsettled frame from `from` up to `ready_from` is in the index. */
+ *     below its read position. The index is discarded whenever the consumer changes.
+ * I2. Every unsettled frame from `from` up to `ready_from` is in the index. */
 #include "queue/delay_index.h"
 
 #include "base/array.h"

@@ -114,6 +114,9 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
         uint64_t used = mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_mark - 1);
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1]);
+        /* The window start will move to the tail, and must remain after every held item. */
+        if (r->held.count != 0)
+            used = mpq_max64(used, r->held.list[r->held.count - 1] + 1);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
     }
     if (r->valid != 0)
@@ -207,6 +210,18 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
     mpq_segments_evict_all(queue);
 }
 
+static mpq_status detach_held(struct mpq_rebuild_state *r, uint64_t oldest, struct mpq_error *error)
+{
+    for (uint32_t i = 0; i < r->held.count && r->held.list[i] < oldest; i++) {
+        struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
+        if (mpq_roll_set_detached(r->queue, segment) &&
+            r->queue->io->msync(r->queue->io, segment->base, MPQ_SEGMENT_FIRST) != 0)
+            return mpq_fail_errno(error, "%s: cannot flush segment %llu", r->queue->path,
+                                  (unsigned long long)segment->generation);
+    }
+    return MPQ_OK;
+}
+
 static void fill_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                       uint64_t oldest, uint64_t tail_generation)
 {
@@ -277,6 +292,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
      * that the consumer tries to read it and reports the loss. */
     if (r->last != 0 && window_generation < oldest && (window_generation != 0 || r->missing_head))
         oldest = mpq_max64(window_generation, 1);
+    if ((status = detach_held(r, oldest, error)) != MPQ_OK)
+        return status;
     fill_control(r, meta, &tail, oldest);
     remove_unused_segments(r, found, window_generation);
     fill_ring(r, found, oldest, r->last);

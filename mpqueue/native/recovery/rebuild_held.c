@@ -4,9 +4,10 @@
  *
  * I1. A segment that may contain a held item is not removed.
  * I2. Held items that cannot be found still count as unsettled, so that the consumer reports the
- * loss. During a repair, this step counts them as lost instead. I3. Without a valid cursor slot,
- * the marks alone decide which items are held. */
+ *     loss. During a repair, this step counts them as lost instead.
+ * I3. Without a valid cursor slot, the marks alone decide which items are held. */
 #include "base/error.h"
+#include "log/flush.h"
 #include "log/frame.h"
 #include "log/mark.h"
 #include "log/quarantine.h"
@@ -72,6 +73,9 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
         r->unsettled_bytes += walk.frame.extent;
         r->delayed_end = MPQ_POSITION(segment->generation, walk.next);
     }
+    /* A failed flush can leave marks unwritten in clean pages. The next consumer syncs them. */
+    if (needed && r->options->poisoned && !r->options->dry_run)
+        mpq_redirty(segment, 0, segment->bytes);
     if (status == MPQ_OK && (needed || walk.corrupt_to != 0) &&
         !mpq_generations_add(&r->held, segment->generation))
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);

@@ -6,8 +6,9 @@
  * on compaction.
  *
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
- * each compacted segment frees more space than its copies take. I2. There is space for the copies,
- * because one of the max_segments segments is reserved for them. */
+ *     each compacted segment frees more space than its copies take.
+ * I2. There is space for the copies, because one of the max_segments segments is reserved for them.
+ * I3. A ready item waits for at most one batch. */
 #include "retry/compaction.h"
 
 #include "log/segment.h"
@@ -189,6 +190,7 @@ bool mpq_compaction_run(struct mpq_consumer *consumer)
         io->free(io, copies);
         mpq_mutex_lock(&consumer->mutex);
         consumer->compacting = false;
+        consumer->compacted = true;
         mpq_mutex_unlock(&consumer->mutex);
     }
     mpq_move_end(consumer);
