@@ -60,7 +60,7 @@ bool alive[INCARNATIONS + 1];
 byte selector = 0;
 byte position[2], seq[2], check[2];
 byte state[FRAMES], role[FRAMES], header[FRAMES], body[FRAMES];
-byte floor = 0; /* the ack floor: all earlier frames are settled */
+byte window_start = 0; /* All earlier frames are settled. held.pml adds held items. */
 byte returned = 0, delivered = 0; /* one bit per frame */
 bool consumed = false;
 
@@ -168,7 +168,7 @@ active proctype Consumer() KILLABLE {
   :: consumed -> break
   :: else ->
      {
-       at = floor;
+       at = window_start;
        do
        :: atomic { sel = selector };
           pos = position[sel & 1];
@@ -188,7 +188,7 @@ active proctype Consumer() KILLABLE {
                 if
                 :: CODE(now) == READY ->
                    atomic { assert(body[at] == OWNER(now)); delivered = delivered | (1 << at) };
-                   at++; floor = at
+                   at++; window_start = at
                 :: CODE(now) == CLAIMED ->
                    if
                    :: state[at] != now
@@ -213,7 +213,7 @@ active proctype Consumer() KILLABLE {
 #ifndef BREAK_GAP_ORDER
                       gap(at);
 #endif
-                      at++; floor = at
+                      at++; window_start = at
                    fi
                 :: CODE(now) == GAP ->
 #ifndef BREAK_GAP_ORDER
@@ -222,7 +222,7 @@ active proctype Consumer() KILLABLE {
                    :: else
                    fi;
 #endif
-                   at++; floor = at
+                   at++; window_start = at
                 fi
              :: at >= pos && (exited & 6) == 6 && selector == sel -> break
              :: else -> selector != sel || (exited & 6) == 6

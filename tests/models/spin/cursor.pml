@@ -2,16 +2,17 @@
  *
  * The consumer record has two halves, and flipping the selector commits the inactive one. The ack
  * window is a circular bitmap. Each word has a tag that identifies the sequence numbers it covers.
- * The cursor file stores snapshots of the ack floor and the window in two alternating slots.
+ * The cursor file stores snapshots of the window and its start in two alternating slots. No item is
+ * held in this model, so the window start waits for the oldest item. held.pml covers held items.
  *
  * Step                                    Implementation in mpqueue/native
  * Skip acked items and deliver others     consumer/scan.c
- * Compute the window word and ack floor   ack/ack.c: mpq_settle
+ * Compute the window word and start       ack/ack.c: mpq_settle, ack/window.c
  * Write the inactive half and selector    shm/control.c: mpq_consumer_record_write
- * Store the word and its complement       ack/ack.c: mpq_settle_commit
+ * Store the word and its complement       ack/ack.c: write_record
  * Repeat that store in a new consumer     consumer/consumer.c
  * Write and sync a cursor slot            ack/cursor.c
- * Reclaim below the floor of both slots   ack/reclaim.c
+ * Reclaim below the start of both slots   ack/reclaim.c
  * Recover from the newest valid slot      recovery/rebuild.c: mpq_rebuild
  *
  * The queue starts with items 0..SEQS-1. The window has WORDS words of PER bits, so it wraps around
@@ -23,19 +24,19 @@
  * - A settled item is not redelivered after a kill.
  * - A settled item is not redelivered after a power failure if a later cursor write completed.
  * - The final count of settled items is exact unless the power failed.
- * - A settle never lowers the ack floor.
+ * - A settle never lowers the window start.
  * - Items that recovery may need are not reclaimed.
  * - There is no deadlock.
  *
  * Seeded bugs (the last four require POWER):
  * BREAK_UNTAGGED        The tags of the window words are ignored.
- * BREAK_FLOOR_DELIVERY  The ack floor advances past items that are still in flight.
+ * BREAK_PASS_UNMARKED   The window start passes items in flight without holding them.
  * BREAK_WORD_FIRST      The window word is stored before the selector flips.
  * BREAK_NO_REPEAT       A new consumer does not repeat the last store to the window.
- * BREAK_WINDOW_BY_SEQ   The delivery limit is floor + window, without rounding down to a word.
+ * BREAK_WINDOW_BY_SEQ   The end of the window is not rounded down to a word.
  * BREAK_ONE_SLOT        Every cursor write uses the same slot.
  * BREAK_SLOT_RESTART    A new consumer always writes slot 0 first.
- * BREAK_RECLAIM_NEWEST  Items are reclaimed up to the floor of a slot that is not yet synced.
+ * BREAK_RECLAIM_NEWEST  Items are reclaimed up to the window start of an unsynced slot.
  * BREAK_NO_OPEN_SYNC    A new consumer overwrites one slot while the other is still unsynced. */
 #define VICTIMS 1
 #define WORDS 2
@@ -56,16 +57,16 @@
 #define ACKED(q) (word[AT(q)] == complement[AT(q)] && SAME(word[AT(q)], q) && \
                   (word[AT(q)] & (1 << ((q) % PER))))
 #ifdef BREAK_WINDOW_BY_SEQ
-#define INSIDE(q) ((q) < floors[selector & 1] + WORDS * PER)
+#define INSIDE(q) ((q) < starts[selector & 1] + WORDS * PER)
 #else
-#define INSIDE(q) ((q) / PER < floors[selector & 1] / PER + WORDS)
+#define INSIDE(q) ((q) / PER < starts[selector & 1] / PER + WORDS)
 #endif
 
 /* the control file */
-byte selector = 0, floors[2], counts[2], places[2], values[2];
+byte selector = 0, starts[2], counts[2], places[2], values[2];
 byte word[WORDS], complement[WORDS]; /* The complement is modeled as a plain copy. */
 /* the cursor file */
-byte slot_floor[2], slot_word0[2], slot_word1[2], slot_number[2];
+byte slot_start[2], slot_word0[2], slot_word1[2], slot_number[2];
 bool slot_intact[2] = true, slot_synced[2] = true;
 byte reclaimed = 0;
 bool power_failed = false, ended = false;
@@ -81,14 +82,14 @@ inline settle(q) {
     fi;
     in_flight = in_flight & ~BIT(q);
     half = 1 - (selector & 1);
-    floors[half] = 0;
-#ifndef BREAK_FLOOR_DELIVERY
+    starts[half] = 0;
+#ifndef BREAK_PASS_UNMARKED
     do
-    :: floors[half] < at && !(in_flight & BIT(floors[half])) -> floors[half] = floors[half] + 1
+    :: starts[half] < at && !(in_flight & BIT(starts[half])) -> starts[half] = starts[half] + 1
     :: else -> break
     od;
 #else
-    floors[half] = at;
+    starts[half] = at;
 #endif
     places[half] = AT(q); values[half] = value;
     counts[half] = counts[1 - half] + 1
@@ -98,7 +99,7 @@ inline settle(q) {
   complement[AT(q)] = value;
 #endif
   atomic {
-    assert(floors[half] >= floors[1 - half]);
+    assert(starts[half] >= starts[1 - half]);
     selector = 1 - selector; settled = settled | BIT(q)
   };
 #ifndef BREAK_WORD_FIRST
@@ -119,11 +120,11 @@ active proctype Consumer() KILLABLE {
        complement[places[selector & 1]] = values[selector & 1];
 #endif
        atomic {
-         at = floors[selector & 1];
+         at = starts[selector & 1];
 #ifndef BREAK_NO_OPEN_SYNC
          slot_synced[0] = true; slot_synced[1] = true;
 #endif
-         kept[0] = slot_floor[0]; kept[1] = slot_floor[1];
+         kept[0] = slot_start[0]; kept[1] = slot_start[1];
 #ifdef BREAK_SLOT_RESTART
          next = 0
 #else
@@ -143,9 +144,9 @@ active proctype Consumer() KILLABLE {
           };
           settle(i);
           i = 0
-       :: atomic { in_flight == 0 && floors[selector & 1] < at -> /* Advance past acked items. */
+       :: atomic { in_flight == 0 && starts[selector & 1] < at -> /* Advance past acked items. */
             half = 1 - (selector & 1);
-            floors[half] = at; counts[half] = counts[1 - half];
+            starts[half] = at; counts[half] = counts[1 - half];
             places[half] = places[1 - half]; values[half] = values[1 - half] };
           atomic { selector = 1 - selector; half = 0 }
 #ifdef POWER
@@ -155,21 +156,21 @@ active proctype Consumer() KILLABLE {
             next = 0;
 #endif
             slot_intact[next] = false; slot_synced[next] = false; stage = 1;
-            slot_floor[next] = floors[selector & 1];
+            slot_start[next] = starts[selector & 1];
             slot_number[next] = slot_number[1 - next] + 1;
             slot_word0[next] = (word[0] == complement[0] -> word[0] : 0);
             slot_word1[next] = (word[1] == complement[1] -> word[1] : 0)
 #ifdef BREAK_RECLAIM_NEWEST
-            ; reclaimed = slot_floor[next]
+            ; reclaimed = slot_start[next]
 #endif
           }
        :: atomic { stage == 1 -> slot_intact[next] = true; stage = 2 }
        :: atomic { stage == 2 -> /* datasync */
             slot_synced[0] = true; slot_synced[1] = true; covered = covered | writing;
-            kept[next] = slot_floor[next]; next = 1 - next; stage = 0; writing = 0;
+            kept[next] = slot_start[next]; next = 1 - next; stage = 0; writing = 0;
             reclaimed = (kept[0] < kept[1] -> kept[0] : kept[1]) }
 #endif
-       :: at == SEQS && in_flight == 0 && floors[selector & 1] == SEQS && stage == 0 -> break
+       :: at == SEQS && in_flight == 0 && starts[selector & 1] == SEQS && stage == 0 -> break
        od;
        atomic { assert(power_failed || counts[selector & 1] == SEQS); ended = true }
      } unless { KILLED };
@@ -203,16 +204,16 @@ active proctype Power() provided (kill_target == NO_TARGET) {
        :: else -> break
        od;
        i = (slot_intact[1] && (!slot_intact[0] || slot_number[1] > slot_number[0]) -> 1 : 0);
-       assert(slot_intact[i] && slot_floor[i] >= reclaimed);
+       assert(slot_intact[i] && slot_start[i] >= reclaimed);
        word[0] = slot_word0[i]; complement[0] = word[0];
        word[1] = slot_word1[i]; complement[1] = word[1];
-       selector = 0; floors[0] = slot_floor[i]; places[0] = 0; values[0] = word[0]; counts[0] = 0;
-       settled = (1 << slot_floor[i]) - 1;
+       selector = 0; starts[0] = slot_start[i]; places[0] = 0; values[0] = word[0]; counts[0] = 0;
+       settled = (1 << slot_start[i]) - 1;
        i = 0;
        do
        :: i < SEQS ->
           if
-          :: ACKED(i) && i >= floors[0] -> settled = settled | BIT(i)
+          :: ACKED(i) && i >= starts[0] -> settled = settled | BIT(i)
           :: else
           fi;
           i++

@@ -30,6 +30,7 @@ CORRECT: dict[str, list[str]] = {
         "ORPHANS EIO INCARNATIONS=1",
     ],
     "cursor": ["DEATHS=2", "POWER SEQS=4 DEATHS=0"],
+    "held": ["SEQS=2 WINDOW=1", "SEQS=2"],
     "segment": ["INCARNATIONS=2 LASTGEN=2", "INCARNATIONS=2 TIMEOUTS LASTGEN=2 DEATHS=0"],
     "open": ["OPENERS=2 DEATHS=2", "DEATHS=0"],
 }
@@ -42,6 +43,7 @@ LARGE: dict[str, list[str]] = {
         "ORPHANS INCARNATIONS=2",
     ],
     "cursor": ["POWER SEQS=4", "POWER"],
+    "held": ["SEQS=2 DEATHS=2", "DEATHS=0"],
     "segment": ["INCARNATIONS=2", "", "INCARNATIONS=2 TIMEOUTS LASTGEN=2", "TIMEOUTS"],
     "open": [""],
 }
@@ -78,7 +80,7 @@ SEEDED_BUGS: dict[str, list[str]] = {
     ],
     "cursor": [
         "UNTAGGED",
-        "FLOOR_DELIVERY",
+        "PASS_UNMARKED",
         "WORD_FIRST",
         "NO_REPEAT",
         "WINDOW_BY_SEQ",
@@ -86,6 +88,17 @@ SEEDED_BUGS: dict[str, list[str]] = {
         "SLOT_RESTART POWER SEQS=4",
         "RECLAIM_NEWEST POWER SEQS=4",
         "NO_OPEN_SYNC POWER SEQS=4",
+    ],
+    "held": [
+        "MARK_LATE SEQS=2",
+        "NO_RELEASE SEQS=2",
+        "NO_UNDO SEQS=2",
+        "NO_ADOPT SEQS=2",
+        "SYNC_EARLY SEQS=2",
+        "NO_RESYNC SEQS=2",
+        "RECLAIM_NEWEST SEQS=2",
+        "WINDOW_WAITS SEQS=2",
+        "RECLAIM_IN_ORDER SEQS=2",
     ],
     "segment": [
         "NO_TAKEOVER",

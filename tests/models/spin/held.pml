@@ -1,0 +1,274 @@
+/* Model of held items: marks, release numbers, the two cursor slots and segment reclamation.
+ *
+ * The window start passes an unsettled item only if the item's frame has a mark. Settling such an
+ * item stores a mark with the next release number, which takes effect when it is committed.
+ *
+ * Step                                    Implementation in mpqueue/native
+ * Find the held items of earlier runs     ack/held_load.c
+ * Scan a frame and correct its mark       consumer/scan.c: adopt_mark
+ * Mark an item that is slow or delayed    ack/attempts.c: mpq_entry_mark
+ * Settle an item                          ack/ack.c: mpq_settle
+ * Advance the window start and commit     ack/window.c, ack/ack.c (atomic here; see cursor.pml)
+ * Sync the marks and write a cursor slot  ack/held.c: mpq_held_sync, ack/cursor.c
+ * Free a segment                          ack/reclaim.c
+ * Recover from the newest valid slot      recovery/rebuild_held.c
+ *
+ * The queue starts with items 0..SEQS-1, each in a segment of its own. Item 0 may be slow, in which
+ * case it is settled only after the segments of all other items have been freed.
+ *
+ * There is at most one power failure. It leaves each mark with any value that the mark has had
+ * since it was last synced, and it can bring back freed files. One cursor slot may then be torn or
+ * corrupt, even if it was synced.
+ *
+ * Verified properties:
+ * - A new consumer finds exactly the items that the consumer record in use has not settled.
+ * - The count of held items equals the number of held items that the marks show.
+ * - A segment is not freed while either cursor slot needs its item.
+ * - A slow item blocks neither the delivery of later items nor the reclamation of their segments.
+ * - Every item is settled and every segment is freed in the end.
+ *
+ * Seeded bugs:
+ * BREAK_MARK_LATE         The window start is committed before the mark is stored.
+ * BREAK_NO_RELEASE        A settled mark takes effect without a commit.
+ * BREAK_NO_UNDO           A new consumer keeps an uncommitted release below the window start.
+ * BREAK_NO_ADOPT          The scan keeps an uncommitted release in the ack window.
+ * BREAK_SYNC_EARLY        The marks are synced before the snapshot instead of after it.
+ * BREAK_NO_RESYNC         A new consumer does not sync the marks that it finds.
+ * BREAK_RECLAIM_NEWEST    A segment is freed when only one slot has counted its release.
+ * BREAK_WINDOW_WAITS      The window start does not pass an unsettled item.
+ * BREAK_RECLAIM_IN_ORDER  A segment is freed only after all earlier segments. */
+#define VICTIMS 1
+#ifndef SEQS
+#define SEQS 3 /* 2 or 3 */
+#endif
+#ifndef WINDOW
+#define WINDOW 2
+#endif
+#include "killer.pml"
+
+#define BIT(q) (1 << (q))
+#define ALL (BIT(SEQS) - 1)
+#define MIN(a, b) ((a) < (b) -> (a) : (b))
+
+/* The values of a mark. A value above HELD is a settled mark with release number value - HELD. */
+#define NONE 0
+#define HELD 1
+#ifdef BREAK_NO_RELEASE
+#define IS_HELD(q) (mark[q] == HELD)
+#else
+#define IS_HELD(q) (mark[q] == HELD || mark[q] > HELD + record.releases)
+#endif
+
+#ifdef BREAK_RECLAIM_NEWEST
+#define DURABLE_RELEASES slot[1 - next].releases
+#else
+#define DURABLE_RELEASES MIN(slot[0].releases, slot[1].releases)
+#endif
+#ifdef BREAK_RECLAIM_IN_ORDER
+#define MAY_DETACH(q) (freed == BIT(q) - 1)
+#else
+#define MAY_DETACH(q) true
+#endif
+#ifdef BREAK_WINDOW_WAITS
+#define MAY_HOLD(q) false
+#else
+#define MAY_HOLD(q) (marked & BIT(q))
+#endif
+
+#define MAY_SETTLE (unsettled & ~(slow && (freed | 1) != ALL))
+#define MAY_FREE(q) (q < MIN(slot[0].start, slot[1].start) && !((unsettled | freed) & BIT(q)) && \
+                     last_release[q] <= DURABLE_RELEASES && MAY_DETACH(q))
+#define OUTDATED(s) (s.start != record.start || s.settled != record.settled || \
+                     s.releases != record.releases)
+
+/* The consumer record, or a copy of it. `settled` has one bit per item. Its bits from `start` on
+ * are the ack window. The lower bits are bookkeeping, which only assertions may read. */
+typedef Record { byte start, settled, held, releases }
+
+Record record; /* in the control file */
+Record slot[2]; /* in the cursor file; an invalid slot is all zeros */
+bool torn = false; /* slot[next] is invalid. */
+bit next = 0; /* the older slot */
+byte mark[SEQS]; /* in the page cache */
+short on_disk[SEQS] = BIT(NONE); /* one bit for each value that the mark may have on disk */
+byte freed = 0;
+bool slow, ended = false;
+
+inline copy(to, from) {
+  to.start = from.start; to.settled = from.settled; to.held = from.held;
+  to.releases = from.releases
+}
+
+inline clear(r) { r.start = 0; r.settled = 0; r.held = 0; r.releases = 0 }
+
+inline pick(set) {
+  i = 0;
+  do
+  :: BIT(i) & (set) -> break
+  :: ((set) >> (i + 1)) != 0 -> i++
+  od
+}
+
+inline write_mark(q, value) {
+  mark[q] = value; on_disk[q] = on_disk[q] | BIT(value); dirty = dirty | BIT(q)
+}
+
+inline write_settled(q) {
+  releases++; last_release[q] = releases; write_mark(q, HELD + releases)
+}
+
+inline found_mark(q) {
+#ifndef BREAK_NO_RESYNC
+  dirty = dirty | BIT(q);
+#endif
+  marked = marked | BIT(q)
+}
+
+inline sync_marks() {
+  for (i : 0 .. SEQS - 1) {
+    on_disk[i] = (dirty & BIT(i) -> BIT(mark[i]) : on_disk[i])
+  };
+  dirty = 0; i = 0
+}
+
+inline commit() {
+  do
+  :: record.start < at && !(unsettled & BIT(record.start)) -> record.start++
+  :: record.start < at && (unsettled & BIT(record.start)) && MAY_HOLD(record.start) ->
+     record.start++; record.held++
+  :: else -> break
+  od;
+  record.releases = releases
+}
+
+inline load() {
+  releases = record.releases;
+  do
+  :: atomic { at < record.start ->
+       assert(IS_HELD(at) == !(record.settled & BIT(at)));
+       if
+       :: mark[at] == NONE
+       :: IS_HELD(at) ->
+          found_mark(at); unsettled = unsettled | BIT(at); i++;
+#ifndef BREAK_NO_UNDO
+          if
+          :: mark[at] != HELD -> write_mark(at, HELD)
+          :: else
+          fi
+#endif
+       :: else -> found_mark(at); last_release[at] = mark[at] - HELD
+       fi;
+       at++ }
+  :: atomic { at == record.start -> assert(i == record.held); i = 0; break }
+  od
+}
+
+inline scan() {
+  if
+  :: record.settled & BIT(at)
+  :: else -> unsettled = unsettled | BIT(at)
+  fi;
+  if
+  :: mark[at] == NONE
+  :: else ->
+     found_mark(at);
+     if
+     :: record.settled & BIT(at) -> write_settled(at)
+#ifndef BREAK_NO_ADOPT
+     :: !(record.settled & BIT(at)) && mark[at] != HELD -> write_mark(at, HELD)
+#endif
+     :: else
+     fi
+  fi;
+  at++
+}
+
+active proctype Consumer() KILLABLE {
+  byte at, i, stage, releases, last_release[SEQS];
+  byte unsettled, marked, dirty; /* one bit per scanned item */
+  Record snapshot;
+  do
+  :: ended -> break
+  :: else ->
+     {
+       load();
+       do
+       :: atomic { at < SEQS && at < record.start + WINDOW -> scan() }
+       :: atomic { record.start < at &&
+                   (!(unsettled & BIT(record.start)) || MAY_HOLD(record.start)) -> commit() }
+       :: atomic { (unsettled & ~marked) != 0 ->
+            pick(unsettled & ~marked); marked = marked | BIT(i);
+#ifdef BREAK_MARK_LATE
+            commit() };
+          atomic {
+#endif
+            write_mark(i, HELD); i = 0 }
+       :: atomic { MAY_SETTLE != 0 ->
+            pick(MAY_SETTLE);
+            if
+            :: marked & BIT(i) -> write_settled(i)
+            :: else
+            fi };
+          atomic {
+            unsettled = unsettled & ~BIT(i); record.settled = record.settled | BIT(i);
+            record.held = record.held - (i < record.start);
+            i = 0; commit() }
+       /* The cursor writer thread runs between the steps above, which hold the mutex. */
+       :: atomic { stage == 0 && (torn || OUTDATED(slot[next])) ->
+#ifdef BREAK_SYNC_EARLY
+            sync_marks(); stage = 1 }
+       :: atomic { stage == 1 -> commit(); copy(snapshot, record); stage = 2 }
+#else
+            commit(); copy(snapshot, record); stage = 1 }
+       :: atomic { stage == 1 -> sync_marks(); stage = 2 }
+#endif
+       :: atomic { stage == 2 -> clear(slot[next]); torn = true; stage = 3 }
+       :: atomic { stage == 3 ->
+            copy(slot[next], snapshot); clear(snapshot); torn = false; next = 1 - next; stage = 0 }
+#define FREE(q) atomic { stage == 0 && MAY_FREE(q) -> \
+                  assert(slot[0].settled & slot[1].settled & BIT(q)); freed = freed | BIT(q) }
+       :: FREE(0)
+       :: FREE(1)
+#if SEQS > 2
+       :: FREE(2)
+#endif
+       :: freed == ALL -> break
+       od;
+       atomic { assert(record.settled == ALL && record.held == 0); ended = true }
+     } unless { KILLED };
+     if
+     :: ended -> break
+     :: else ->
+        atomic {
+          FINISH_KILL;
+          for (i : 0 .. SEQS - 1) { last_release[i] = 0 };
+          at = 0; i = 0; stage = 0; releases = 0; unsettled = 0; marked = 0; dirty = 0;
+          clear(snapshot) }
+     fi
+  od;
+  EXIT
+}
+
+/* A power failure kills the consumer. Recovery copies one valid slot to the other slot and to the
+ * consumer record. */
+active proctype Power() provided (kill_target == NO_TARGET) {
+  byte i, q;
+  if
+  :: slow = true
+  :: true
+  fi;
+  if
+  :: atomic { !ended ->
+       for (q : 0 .. SEQS - 1) {
+         pick(on_disk[q]); mark[q] = i; on_disk[q] = BIT(i)
+       };
+       if
+       :: i = 1 - next
+       :: !torn -> i = next /* The newest slot is corrupt. */
+       fi;
+       copy(record, slot[i]); copy(slot[1 - i], record);
+       assert((freed & ~record.settled) == 0);
+       torn = false; next = 0; freed = 0; i = 0; q = 0; kill_target = 1 }
+  :: true
+  fi
+}
