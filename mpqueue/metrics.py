@@ -192,7 +192,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "recovered_at_most",
         "gauge",
-        "Upper bound on the unflushed items lost in the crash before the last recovery.",
+        "Maximum number of unflushed items that the last system crash can have lost.",
     ),
     Family("sealed", "gauge", "1 if the queue is sealed and rejects puts."),
     Family("poisoned", "gauge", "1 if the queue rejects puts because a flush failed."),
@@ -200,7 +200,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "weak_liveness",
         "gauge",
-        "1 if segments are not reused because mappings do not keep file locks on this filesystem.",
+        "1 if the filesystem lacks a locking feature that mpqueue needs to reuse segment files.",
     ),
     Family("fault", "gauge", "1 if the queue rejects puts because an internal check failed."),
     Family("forward_lag_items", "gauge", "Items that the broker has not yet confirmed."),

@@ -117,7 +117,7 @@ class Stats:
         blocked_on_claim: The process ID of a live producer whose unfinished put blocks the
             consumer, or 0 if there is none or it has no entry in the member table.
         recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
-        recovered_at_most: An upper bound on the items lost in the crash before the last recovery.
+        recovered_at_most: The most unflushed items that the last system crash can have lost.
         durability: The current flush policy.
         sealed: Whether the queue is sealed against further puts.
         poisoned: Whether puts are rejected because a flush failed.

@@ -30,7 +30,7 @@ CORRECT: dict[str, list[str]] = {
         "ORPHANS EIO INCARNATIONS=1",
     ],
     "cursor": ["DEATHS=2", "POWER SEQS=4 DEATHS=0"],
-    "held": ["SEQS=2 WINDOW=1", "SEQS=2"],
+    "held": ["SEQS=2"],
     "segment": ["INCARNATIONS=2 LASTGEN=2", "INCARNATIONS=2 TIMEOUTS LASTGEN=2 DEATHS=0"],
     "open": ["OPENERS=2 DEATHS=2", "DEATHS=0"],
 }
@@ -43,7 +43,7 @@ LARGE: dict[str, list[str]] = {
         "ORPHANS INCARNATIONS=2",
     ],
     "cursor": ["POWER SEQS=4", "POWER"],
-    "held": ["SEQS=2 DEATHS=2", "DEATHS=0"],
+    "held": ["SEQS=2 WINDOW=1 DEATHS=2", "SEQS=2 DEATHS=2", "DEATHS=0"],
     "segment": ["INCARNATIONS=2", "", "INCARNATIONS=2 TIMEOUTS LASTGEN=2", "TIMEOUTS"],
     "open": [""],
 }
