@@ -28,9 +28,10 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     """Receives and settles the items of a queue. Create one with `Queue.consumer()`.
 
     A queue has one consumer at a time, which any number of threads may use. It holds the consumer
-    role until it is closed or its process exits. All unacked items are then delivered again, and
-    their deliveries count as attempts. Closing the consumer inside a `with item:` block therefore
-    makes the block raise Closed, unless the item was acked first.
+    role until it is closed or its process exits. All unacked items are then delivered again.
+    Closing the consumer inside a `with item:` block therefore makes the block raise Closed, unless
+    the item was acked first. After a crash, every delivery in flight counts as an attempt. An
+    orderly shutdown costs unprocessed items no attempt, as described in `Item`.
 
     Iteration waits for items until the queue is sealed and drained. It never acks. Use `with
     item:`, or keep the item and ack it later from any thread. Items are decoded on the first access

@@ -47,7 +47,7 @@ class Stats:
         items_delivered: Counter of deliveries, including redeliveries.
         items_redelivered: Counter of deliveries of items that had been delivered before.
         items_acked: Counter of acked items.
-        items_nacked: Counter of nacks.
+        items_nacked: Counter of items that were nacked or released.
         leases_expired: Counter of deliveries that ended because their lease expired.
         dead_items: Counter of items moved to the dead-letter queue. They also count as acked. Use
             `len(q.dead)` for the current number of dead letters.

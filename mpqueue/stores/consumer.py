@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import bisect
 import heapq
-import math
 import os
-import random
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Generic, NoReturn, cast
 
 from typing_extensions import TypeVar
@@ -26,10 +26,12 @@ from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_delay, check_timeout
 from mpqueue._model import extension, layout
+from mpqueue._native import is_shutdown
 from mpqueue.exceptions import Closed, OutOfRange, Poisoned, Sealed, StaleItem
+from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of
+from mpqueue.stores.entry import ATTEMPTS, Entry, key_of
 from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
@@ -55,9 +57,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        # The seq, delivery and attempt count of each item that the application left unsettled, for
-        # example by letting it be garbage collected.
-        self._dropped: deque[tuple[int, Delivery | None, int]] = deque()
+        # The seq and delivery of each item that the application left unsettled.
+        self._dropped: deque[tuple[int, Delivery | None]] = deque()
+        self._refunded: set[int] = set()
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
         self._reserve_lock = threading.RLock()
@@ -80,9 +82,13 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             raise Closed(f"{self.queue.path}: this consumer belongs to the parent process")
         self.queue._check()
         while self._dropped:
-            seq, delivery, attempts = self._dropped.popleft()
-            if self._in_flight.get(seq) is delivery:
-                self._postpone(seq, self._backoff(attempts))
+            seq, delivery = self._dropped.popleft()
+            if delivery is not None and self._in_flight.get(seq) is delivery:
+                if not delivery.started:
+                    self._refund(seq)
+                    self._return(seq)
+                else:
+                    self._postpone(seq, attempts.backoff(self.queue, self.queue._counts[seq]))
         while self._delayed and self._delayed[0][0] <= time.monotonic():
             bisect.insort(self._returned, heapq.heappop(self._delayed)[1])
         while self._leases and self._leases[0][0] <= time.monotonic():
@@ -198,7 +204,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             with self._lock:
                 self._postpone(seq, delay)
             return None
-        before = self._attempts(seq, entry)
+        before = attempts.count_of(queue, seq, entry)
         if queue.max_attempts is not None and before >= queue.max_attempts:
             self._dead_letter(StoreItem(self, seq, entry, before, delivery), "attempts")
             return None
@@ -229,22 +235,11 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         with self._lock:
             self._cursor = max(self._cursor, min(written, following))
 
-    def _attempts(self, seq: int, entry: Entry) -> int:
-        """Return the number of earlier deliveries, which is stored only with max_attempts."""
-        count = self.queue._counts.get(seq)
-        if count is None and self.queue.max_attempts is not None:
-            value = self.queue.store.get(key_of(ATTEMPTS, seq))
-            count = None if value is None else int.from_bytes(value, "little")
-        if count is None and entry.extension and self.queue._prefix == ITEMS:
-            count = extension.integer(extension.unpack(entry.extension), layout.EXT_ATTEMPTS)
-        return count or 0
-
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Record a delivery before the handler runs, so that it counts even after a crash."""
         queue = self.queue
-        if queue.max_attempts is not None:
-            count = item.attempts.to_bytes(4, "little")
-            self._guard.commit([(key_of(ATTEMPTS, item.seq), count)], False)
+        if ops := attempts.writes(queue, [(item.seq, item.attempts)]):
+            self._guard.commit(ops, False)
         with self._lock:
             self._check()
             queue._counts[item.seq] = item.attempts
@@ -288,7 +283,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         while len(items) < n:
             if items and max_bytes is not None:
                 ahead = self.peek()
-                if ahead is not None and size + max(1, len(ahead.body)) > max_bytes:
+                if ahead is not None and size + max(1, len(ahead._entry.body)) > max_bytes:
                     break
             try:
                 item = self._prefetch(max(0.0, deadline - time.monotonic()) if items else timeout)
@@ -301,7 +296,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             if not items:
                 deadline = time.monotonic() + linger
             items.append(item)
-            size += len(item.body)
+            size += len(item._entry.body)
         for item in items:
             _received(item)
         return items
@@ -500,6 +495,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                     queue._counters["acked_items"] += 1
                 queue._counts.pop(seq, None)
                 self._failures.pop(seq, None)
+                self._refunded.discard(seq)
             queue._wants_space = False
             queue._space.notify_all()
             if queue._sealed or queue._is_shutdown:
@@ -512,7 +508,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         _checked(item)._rejected = True
         queue = self.queue
         if delay is None:
-            delay = self._backoff(item.attempts)
+            delay = attempts.backoff(queue, item.attempts)
         delayed = entries.delayed(item._entry, delay) if delay else None
         with self._lock:
             self._check()
@@ -535,21 +531,12 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 self._postpone(item.seq, delay)
         item._settled = True
 
-    def _backoff(self, attempts: int) -> float:
-        queue = self.queue
-        # Do not delay an item that has no attempts left, so that the next reserve dead-letters it.
-        if not queue.backoff or attempts >= (queue.max_attempts or math.inf):
-            return 0.0
-        step = queue.backoff[min(attempts, len(queue.backoff)) - 1]
-        return step * (1 - queue.backoff_jitter * random.random())
-
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
         check_delay(delay)
         queue = self.queue
-        if queue.max_attempts is not None and self._holds(item):
-            count = (item.attempts - 1).to_bytes(4, "little")
-            queue._commit_or_raise([(key_of(ATTEMPTS, item.seq), count)], False)
+        if (ops := attempts.writes(queue, [(item.seq, item.attempts - 1)])) and self._holds(item):
+            queue._commit_or_raise(ops, False)
         with self._lock:
             self._check()
             if self._has(item):
@@ -618,7 +605,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
         The caller may be a finalizer that runs while the lock is held, so this method never waits
         for the lock. If the lock is not free, the next `_check` schedules the redelivery.
         """
-        self._dropped.append((item.seq, item._delivery, item.attempts))
+        self._dropped.append((item.seq, item._delivery))
         if not self._state_lock._is_owned() and self._state_lock.acquire(blocking=False):
             try:
                 self._check()
@@ -734,8 +721,6 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
         """Leave an item in flight until the consumer closes, without counting the delivery."""
-        with self._lock:
-            self.queue._counts[item.seq] -= 1
         item._settled = True
 
     def _move(
@@ -766,7 +751,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def close(self) -> None:
         """Close the consumer and make its items in flight ready again. This is idempotent."""
-        queue = self.queue
+        queue, stopping = self.queue, is_shutdown(sys.exception())
         with self._lock:
             if self.closed:
                 return
@@ -776,6 +761,19 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                 return
             queue._oldest = min([*self._in_flight, *self._returned, *delayed, self._cursor])
             queue._items.notify_all()
+            for seq, delivery in self._in_flight.items():
+                unprocessed = stopping or not delivery.started
+                if unprocessed and delivery.received and not delivery.committing:
+                    self._refund(seq)
+            counts = [(seq, queue._counts[seq]) for seq in self._refunded if seq in queue._counts]
+        if ops := attempts.writes(queue, counts):
+            with suppress(Exception):  # A failure costs each item only one attempt.
+                self._guard.commit(ops, False)
+
+    def _refund(self, seq: int) -> None:
+        """Undo the attempt of an item in flight, which close() stores. The lock is held."""
+        self.queue._counts[seq] -= 1
+        self._refunded.add(seq)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a StoreConsumer cannot be pickled, because a store belongs to one process")

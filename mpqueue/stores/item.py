@@ -12,6 +12,7 @@ from typing_extensions import TypeVar
 
 from mpqueue import stores
 from mpqueue._model import extension, layout
+from mpqueue._native import is_shutdown
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
@@ -29,6 +30,7 @@ class Delivery:
     # access to the item objects.
     acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
+    started: bool = False  # The application has read the item or entered its `with` block.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -63,14 +65,14 @@ class StoreItem(Generic[T]):
     @property
     def body(self) -> bytes:
         """The stored bytes."""
-        return self._entry.body
+        return self._start().body
 
     @property
     def value(self) -> T:
         """The body decoded by the queue's codec. Raises `CodecError` if decoding fails."""
         if self._value is None:
             decode: Any = self._consumer.queue._decode
-            value: Any = self._entry.body if decode is None else decode(self)
+            value: Any = self.body if decode is None else decode(self)
             self._value = (value,)
         return self._value[0]
 
@@ -91,13 +93,13 @@ class StoreItem(Generic[T]):
     def headers(self) -> dict[str, str]:
         """The headers that were passed to the put."""
         return extension.unpack_headers(
-            extension.unpack(self._extension).get(layout.EXT_HEADERS, b"")
+            extension.unpack(self._start().extension).get(layout.EXT_HEADERS, b"")
         )
 
     @property
     def key(self) -> bytes | None:
         """The deduplication key that was passed to the put, or None."""
-        key = extension.unpack(self._extension).get(layout.EXT_KEY)
+        key = extension.unpack(self._start().extension).get(layout.EXT_KEY)
         cipher = self._consumer.queue._cipher
         return key if key is None or cipher is None else cipher.decrypt_key(key)
 
@@ -109,6 +111,12 @@ class StoreItem(Generic[T]):
     @property
     def _extension(self) -> bytes:
         return self._entry.extension
+
+    def _start(self) -> Entry:
+        """Return the entry, and record that this delivery must now count as an attempt."""
+        if self._delivery is not None:
+            self._delivery.started = True
+        return self._entry
 
     def ack(self, durable: bool = False) -> None:
         """Remove the item from the queue. Acking it again has no effect.
@@ -183,6 +191,7 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         with self._consumer._lock:
             self._consumer._require(self)
+        self._start()
         try:
             refuse_yield()
         except UnsettledItem:
@@ -204,9 +213,10 @@ class StoreItem(Generic[T]):
             if self._consumer._holds(self):
                 self._consumer._abandon(self)
             self._settled = True
+        elif is_shutdown(error):
+            self._unreserve()
         elif self._consumer._holds(self):
-            exiting = issubclass(kind, KeyboardInterrupt | SystemExit)
-            self.nack(0 if exiting else None, reason=f"{kind.__name__}: {error}")
+            self.nack(reason=f"{kind.__name__}: {error}")
 
     def __del__(self) -> None:
         if getattr(self, "_settled", True):
@@ -225,4 +235,5 @@ class StoreItem(Generic[T]):
             )
 
     def __repr__(self) -> str:
-        return f"<mpqueue.Item seq={self.seq} attempts={self.attempts} bytes={len(self.body)}>"
+        size = len(self._entry.body)
+        return f"<mpqueue.Item seq={self.seq} attempts={self.attempts} bytes={size}>"

@@ -315,6 +315,7 @@ static int role_close(struct consumer_object *self)
 {
     struct role *role = self->role;
     if (!role->closing) { /* on_loss or another thread may have started the close */
+        items_refund(role->handle);
         role->closing = true;
         role->close_deferred = waiter_is_active(role->handle, role);
     }
@@ -745,7 +746,8 @@ static PyMethodDef consumer_methods[] = {
      "close($self, /)\n"
      "--\n\n"
      "Persist acks and release the consumer role.\n\n"
-     "Items in flight are delivered again to the next consumer. Closing twice has no effect.\n\n"
+     "Items in flight are delivered again to the next consumer. Those that were not processed\n"
+     "use no attempt; see :class:`Item`. Closing twice has no effect.\n\n"
      "Raises:\n"
      "    FlushFailed: The acks could not be written to disk. The consumer is still closed."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},

@@ -1,19 +1,12 @@
-/* item.c - The Item, TypedItem and View types.
+/* item.c - The Item and TypedItem types.
  *
  * An Item represents one delivery. It cannot be part of a reference cycle, so it is not tracked
- * by the garbage collector. A TypedItem also holds a decoded value and is tracked. A View keeps
- * a segment mapped for a zero-copy body, and can outlive its item, consumer and queue.
+ * by the garbage collector. A TypedItem also holds a decoded value and is tracked.
  *
  * I1. An Item that is deallocated while in flight returns to the queue. */
 #include <errno.h>
 
 #include "python/module.h"
-
-struct view_object {
-    PyObject_HEAD struct mpq_segment *segment;
-    const uint8_t *body;
-    Py_ssize_t length;
-};
 
 /* ---- settling -------------------------------------------------------------------------------- */
 
@@ -38,7 +31,7 @@ int item_ack(struct item_object *item, bool durable)
 void item_unreserve(struct item_object *item)
 {
     if (!item->settled && role_check(item->role, NULL) == MPQ_OK)
-        (void)!mpq_nack(item->role->consumer, item->seq, item->token, NULL);
+        (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
     item->settled = 1;
 }
 
@@ -49,10 +42,12 @@ static bool item_in_flight(const struct item_object *item)
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
 
-static bool item_abandon(struct item_object *item)
+/* Ends the delivery of an item that the application left in flight. */
+static bool item_abandon(struct item_object *item, bool count_attempt)
 {
     return role_check(item->role, NULL) == MPQ_OK &&
-           mpq_abandon(item->role->consumer, item->seq, item->token, NULL) == MPQ_OK;
+           (count_attempt ? mpq_abandon : mpq_unreserve)(item->role->consumer, item->seq,
+                                                         item->token, NULL) == MPQ_OK;
 }
 
 /* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
@@ -71,7 +66,8 @@ static void item_dropped(struct item_object *item)
         reported |= result == Py_True;
         Py_XDECREF(result);
     }
-    if (item_abandon(item) && !reported &&
+    PyErr_NormalizeException(&type, &value, &traceback);
+    if (item_abandon(item, item->started && !is_shutdown(value)) && !reported &&
         PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                          "%s: an item was dropped without ack or nack and will be delivered again; "
                          "use `with item:`, or call item.ack() or item.release()",
@@ -113,28 +109,9 @@ static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
     return bytes;
 }
 
-static PyObject *body_copy(const struct mpq_item *item)
+PyObject *item_body_copy(const struct mpq_item *item)
 {
     return bytes_copy(item, item->body, item->length);
-}
-
-PyObject *item_exporter(struct role *role, const struct mpq_item *item)
-{
-    const uint8_t *body;
-    struct mpq_segment *segment = NULL; /* an empty item may have no segment */
-    if (item->segment)
-        segment = mpq_item_view(role->consumer, item, &body);
-    if (!segment) /* Fall back to a copy, which the caller can use like a read-only view. */
-        return body_copy(item);
-    struct view_object *view = PyObject_New(struct view_object, role->state->view_type);
-    if (view) {
-        view->segment = segment;
-        view->body = body;
-        view->length = (Py_ssize_t)item->length;
-    } else {
-        mpq_segment_release(segment);
-    }
-    return (PyObject *)view;
 }
 
 static PyObject *body_view(struct consumer_object *consumer, const struct mpq_item *item)
@@ -206,14 +183,15 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->settled = peeked;
     self->acked = 0;
     self->ext = self->on_drop = self->outputs = NULL;
-    self->rejected = 0;
+    self->rejected = self->started = 0;
+    item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
             Py_XNewRef(((struct queue_object *)consumer->queue)->decode);
     if (body)
         self->body = Py_NewRef(body);
     else
-        self->body = consumer->views && !peeked ? body_view(consumer, item) : body_copy(item);
+        self->body = consumer->views && !peeked ? body_view(consumer, item) : item_body_copy(item);
     bool intact = self->body != NULL;
     if (UNLIKELY(item->ext_length) && intact) {
         self->ext = bytes_copy(item, item->ext, item->ext_length);
@@ -224,7 +202,10 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     mpq_segment_release(item->segment);
     if (LIKELY(intact))
         return (PyObject *)self;
-    item_unreserve(self);
+    /* Count the attempt, because the item may be too large to ever be copied. */
+    if (!peeked && role_check(role, NULL) == MPQ_OK)
+        (void)!mpq_nack(role->consumer, item->seq, item->token, NULL);
+    self->settled = 1;
     Py_DECREF(self);
     return NULL;
 }
@@ -234,6 +215,7 @@ static void item_dealloc(PyObject *object)
     PyTypeObject *type = Py_TYPE(object);
     struct item_object *self = (struct item_object *)object;
     struct state *state = self->role->state;
+    item_unlink(self);
     if (!self->settled)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
@@ -336,6 +318,7 @@ static PyObject *item_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
 static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
+    self->started = 1;
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
@@ -360,14 +343,16 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (self->settled)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
-        item_record_failure(self, PyTuple_GetItem(args, 0), PyTuple_GetItem(args, 1));
         PyObject *kind = PyTuple_GetItem(args, 0);
-        const bool exiting = is_exit_request(kind);
-        /* Retry without a backoff only after KeyboardInterrupt or SystemExit. GeneratorExit and
-         * cancellation get the backoff, because a failure or timeout of the item can cause them. */
-        if (!exiting && !PyErr_GivenExceptionMatches(kind, PyExc_Exception))
-            (void)item_abandon(self);
-        else if (item_nack(self, exiting ? 0 : DELAY_FROM_BACKOFF) < 0)
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        const bool failed = !is_shutdown(value);
+        /* GeneratorExit and cancellation count as failures, because a failure or timeout of the
+         * item can cause them. */
+        if (failed)
+            item_record_failure(self, kind, value);
+        if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
+            (void)item_abandon(self, failed);
+        else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             PyErr_Clear(); /* propagate the block's exception instead */
         self->settled = 1;
         Py_RETURN_FALSE;
@@ -375,7 +360,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
      * still running in another thread. The item must not be acked. */
     if (UNLIKELY(self->rejected)) {
-        (void)item_abandon(self);
+        (void)item_abandon(self, true);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;
@@ -411,6 +396,13 @@ static PyObject *item_repr(PyObject *object)
 }
 
 /* ---- attributes ------------------------------------------------------------------------------ */
+
+static PyObject *item_get_body(PyObject *object, void *Py_UNUSED(closure))
+{
+    struct item_object *self = (struct item_object *)object;
+    self->started = 1;
+    return Py_NewRef(self->body);
+}
 
 static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
 {
@@ -460,7 +452,8 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
 
 static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
 {
-    const struct item_object *self = (const struct item_object *)object;
+    struct item_object *self = (struct item_object *)object;
+    self->started = 1;
     size_t length;
     const uint8_t *key =
         self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
@@ -487,6 +480,7 @@ static PyObject *item_get_enqueued_at(PyObject *object, void *Py_UNUSED(closure)
 static PyObject *item_get_headers(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
+    self->started = 1;
     if (!self->ext)
         return PyDict_New();
     return headers_decode((const uint8_t *)PyBytes_AsString(self->ext),
@@ -528,6 +522,7 @@ int typed_decode(struct typed_object *typed)
         return 0;
     if (!typed->decode) /* the decoder was unset or cleared by the garbage collector */
         return FAIL(PyExc_AttributeError, "this item has no decoder");
+    typed->item.started = 1;
     PyObject *decode = Py_NewRef(typed->decode);
     PyObject *value = PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL);
     Py_DECREF(decode);
@@ -672,12 +667,6 @@ static PyMethodDef item_methods[] = {
 };
 
 static PyMemberDef item_members[] = {
-    {"body", T_OBJECT_EX, offsetof(struct item_object, body), READONLY,
-     "The stored bytes, or a read-only memoryview of them if the consumer has `views=True`."},
-    {"value", T_OBJECT_EX, offsetof(struct item_object, body), READONLY,
-     "The value that was put.\n\n"
-     "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
-     "first access, which can raise `CodecError`."},
     {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
      "The item's sequence number. It changes if requeue() or compaction moves the item."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
@@ -690,6 +679,13 @@ static PyMemberDef item_members[] = {
 };
 
 static PyGetSetDef item_attributes[] = {
+    {"body", item_get_body, NULL,
+     "The stored bytes, or a read-only memoryview of them if the consumer has `views=True`.", NULL},
+    {"value", item_get_body, NULL,
+     "The value that was put.\n\n"
+     "Without a codec, this is the same as `body`. With a codec, the body is decoded on\n"
+     "first access, which can raise `CodecError`.",
+     NULL},
     {"id", item_get_id, NULL,
      "A unique string that stays the same when the item is redelivered or moved.\n\n"
      "Its format is ``uuid:epoch:seq``.",
@@ -723,8 +719,13 @@ static PyType_Slot item_slots[] = {
      ":exc:`Closed`.\n\n"
      "A generator must not yield inside the block, because resuming it would ack the item.\n"
      "Entering such a block returns the item to the queue and raises :exc:`UnsettledItem`.\n\n"
-     "An item that is garbage-collected while unsettled is nacked. This causes a\n"
+     "An item that is garbage-collected while unsettled returns to the queue. This causes a\n"
      "`RuntimeWarning`, or :exc:`UnsettledItem` in the loop that delivered it.\n\n"
+     "An orderly shutdown costs no attempt. If an item is garbage-collected or its consumer is\n"
+     "closed, the delivery counts only if processing had started: the `with` block was entered,\n"
+     "or `value`, `body`, `headers` or `key` was read. It never counts if the block or the\n"
+     "consumer is ended by `KeyboardInterrupt`, or by `SystemExit` with status 0, 130 or 143\n"
+     "that was not raised while handling an error.\n\n"
      "Example::\n\n"
      "    for item in consumer:\n"
      "        with item:\n"
@@ -765,34 +766,4 @@ PyType_Spec typed_item_spec = {
     .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC |
              Py_TPFLAGS_DISALLOW_INSTANTIATION,
     .slots = typed_slots,
-};
-
-static int view_buffer(PyObject *object, Py_buffer *buffer, int flags)
-{
-    struct view_object *self = (struct view_object *)object;
-    union {
-        const uint8_t *shared;
-        void *buffer;
-    } memory = {.shared = self->body}; /* exported read-only */
-    return PyBuffer_FillInfo(buffer, object, memory.buffer, self->length, 1, flags);
-}
-
-static void view_dealloc(PyObject *object)
-{
-    mpq_segment_release(((struct view_object *)object)->segment);
-    object_free(object);
-}
-
-static PyType_Slot view_slots[] = {
-    {Py_tp_doc, "Keeps a segment mapped while a memoryview refers to it."},
-    {Py_tp_dealloc, view_dealloc},
-    {Py_bf_getbuffer, view_buffer},
-    {0, NULL},
-};
-
-PyType_Spec view_spec = {
-    .name = "mpqueue._native.View",
-    .basicsize = sizeof(struct view_object),
-    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
-    .slots = view_slots,
 };

@@ -67,6 +67,8 @@ static PyMethodDef functions[] = {
      "Validate a bytes-like item and return an immutable snapshot of it."},
     {"bodies_of", module_bodies_of, METH_VARARGS,
      "Validate, encode and snapshot the items of a put_many() call."},
+    {"is_shutdown", module_is_shutdown, METH_O,
+     "Return whether an exception asks the process to stop without reporting a failure."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},

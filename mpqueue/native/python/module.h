@@ -88,6 +88,7 @@ struct handle {
     /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
      * then performs the close. */
     bool close_in_progress, close_deferred;
+    struct item_object *items; /* a list of all Items, without references; see items_refund() */
     struct state *state;
 };
 
@@ -126,6 +127,7 @@ struct consumer_object {
 
 struct item_object {
     PyObject_HEAD struct role *role;
+    struct item_object *next, **link; /* in handle->items; `link` points to this item */
     PyObject *body;
     PyObject *ext; /* NULL or bytes: the frame's extension */
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
@@ -137,6 +139,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     char settled;
+    char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
     /* An ack succeeded, so a repeated ack must succeed even if the core calls it stale. */
     char acked;
@@ -237,14 +240,6 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 /* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited
  * through fork(). */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
-
-/* Returns true for KeyboardInterrupt and SystemExit. They do not mean that processing an item
- * failed, so the item is returned to the queue without a backoff. */
-static inline bool is_exit_request(PyObject *type)
-{
-    return PyErr_GivenExceptionMatches(type, PyExc_KeyboardInterrupt) ||
-           PyErr_GivenExceptionMatches(type, PyExc_SystemExit);
-}
 
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
@@ -505,7 +500,30 @@ size_t reserved_end(struct reserved_object *self);
 /* Nacks the unsettled items without a backoff or a warning. */
 void reserved_unreserve(struct reserved_object *self);
 
-/* ---- consumer.c, item.c */
+/* ---- shutdown.c */
+
+/* Returns true if `error` is an exception that asks the process to stop without reporting a
+ * failure. It may be NULL or any object. No exception may be set. */
+bool is_shutdown(PyObject *error);
+PyObject *module_is_shutdown(PyObject *module, PyObject *error);
+/* Releases the items in flight whose delivery must not count. Call it just before closing. */
+void items_refund(struct handle *handle);
+
+static inline void item_link(struct item_object *item)
+{
+    item->link = &item->role->handle->items;
+    if ((item->next = *item->link))
+        item->next->link = &item->next;
+    *item->link = item;
+}
+
+static inline void item_unlink(struct item_object *item)
+{
+    if ((*item->link = item->next))
+        item->next->link = item->link;
+}
+
+/* ---- consumer.c, item.c, view.c */
 
 extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
@@ -517,6 +535,7 @@ extern PyType_Spec view_spec;
  * item is always copied and is created as settled. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
+PyObject *item_body_copy(const struct mpq_item *item);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */
 PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Returns true if a body that was just copied or mapped is still valid. Another thread may have
@@ -524,8 +543,8 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item);
  * false without an exception, and the caller should reserve again. The result is false with an
  * exception if the consumer was closed or the control file was overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item);
-/* Nacks an item that was reserved but cannot be passed to the application because of an error. No
- * backoff applies and no warning is issued. */
+/* Releases an item that was reserved but cannot be passed to the application because of an error.
+ * No attempt is counted and no warning is issued. */
 void item_unreserve(struct item_object *item);
 /* Decodes and caches the value of a TypedItem unless it is already cached. */
 int typed_decode(struct typed_object *typed);

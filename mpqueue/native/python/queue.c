@@ -141,6 +141,7 @@ static PyObject *queue_close(PyObject *object, PyObject *Py_UNUSED(ignored))
         Py_RETURN_NONE;
     events_report(self);
     if (!handle->closing) {
+        items_refund(handle);
         mpq_stats_get(handle->queue, &handle->last);
         mpq_options_get(handle->queue, &handle->last_options);
         handle->closing = true;

@@ -55,7 +55,7 @@ static int collector_add(struct consumer_object *self, struct collector *collect
     bool failed = false;
     for (uint32_t i = 0; i < taken; i++) {
         if (UNLIKELY(failed)) { /* return the remaining items to the queue */
-            (void)!mpq_nack(self->role->consumer, items[i].seq, items[i].token, NULL);
+            (void)!mpq_unreserve(self->role->consumer, items[i].seq, items[i].token, NULL);
             mpq_segment_release(items[i].segment);
         } else if (LIKELY(wrapped[count] = item_wrap(self, &items[i], NULL, false))) {
             collector->bytes += items[i].length;

@@ -118,7 +118,7 @@ size_t reserved_end(struct reserved_object *self)
 
 /* ---- settling -------------------------------------------------------------------------------- */
 
-enum outcome { OUTCOME_ACK, OUTCOME_NACK, OUTCOME_NACK_NOW /* without the backoff */ };
+enum outcome { OUTCOME_ACK, OUTCOME_NACK, OUTCOME_RELEASE /* without counting an attempt */ };
 /* Values of reserved_object.done. DONE means that the item was selected by an ack or nack call, and
  * ACKED means that an ack also succeeded. */
 enum { DONE = 1, ACKED = 3 };
@@ -146,7 +146,7 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
             const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
             const mpq_status now = settling->outcome == OUTCOME_NACK
                                        ? mpq_abandon(consumer, seq, token, &one)
-                                       : mpq_nack(consumer, seq, token, &one);
+                                       : mpq_unreserve(consumer, seq, token, &one);
             if (now != MPQ_OK && status == MPQ_OK) {
                 status = now;
                 error = one;
@@ -317,7 +317,7 @@ static void nack_remaining(struct reserved_object *self, enum outcome outcome)
 
 void reserved_unreserve(struct reserved_object *self)
 {
-    nack_remaining(self, OUTCOME_NACK_NOW);
+    nack_remaining(self, OUTCOME_RELEASE);
 }
 
 static void reserved_dealloc(PyObject *object)
@@ -381,15 +381,15 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
 {
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
-        PyObject *text = failure_text(self->role, PyTuple_GetItem(args, 0), //
-                                      PyTuple_GetItem(args, 1));
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        const bool failed = !is_shutdown(value);
+        PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
         for (size_t i = 0; text && !self->settled && i < self->count; i++)
             if (!self->done || !self->done[i])
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
-        nack_remaining(self,
-                       is_exit_request(PyTuple_GetItem(args, 0)) ? OUTCOME_NACK_NOW : OUTCOME_NACK);
+        nack_remaining(self, failed ? OUTCOME_NACK : OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
     if (!self->settled &&

@@ -1,0 +1,59 @@
+/* view.c - The View type, which keeps a segment mapped for a zero-copy body.
+ *
+ * A View can outlive its item, consumer and queue. */
+#include "python/module.h"
+
+struct view_object {
+    PyObject_HEAD struct mpq_segment *segment;
+    const uint8_t *body;
+    Py_ssize_t length;
+};
+
+PyObject *item_exporter(struct role *role, const struct mpq_item *item)
+{
+    const uint8_t *body;
+    struct mpq_segment *segment = NULL; /* an empty item may have no segment */
+    if (item->segment)
+        segment = mpq_item_view(role->consumer, item, &body);
+    if (!segment) /* Fall back to a copy, which the caller can use like a read-only view. */
+        return item_body_copy(item);
+    struct view_object *view = PyObject_New(struct view_object, role->state->view_type);
+    if (view) {
+        view->segment = segment;
+        view->body = body;
+        view->length = (Py_ssize_t)item->length;
+    } else {
+        mpq_segment_release(segment);
+    }
+    return (PyObject *)view;
+}
+
+static int view_buffer(PyObject *object, Py_buffer *buffer, int flags)
+{
+    struct view_object *self = (struct view_object *)object;
+    union {
+        const uint8_t *shared;
+        void *buffer;
+    } memory = {.shared = self->body}; /* exported read-only */
+    return PyBuffer_FillInfo(buffer, object, memory.buffer, self->length, 1, flags);
+}
+
+static void view_dealloc(PyObject *object)
+{
+    mpq_segment_release(((struct view_object *)object)->segment);
+    object_free(object);
+}
+
+static PyType_Slot view_slots[] = {
+    {Py_tp_doc, "Keeps a segment mapped while a memoryview refers to it."},
+    {Py_tp_dealloc, view_dealloc},
+    {Py_bf_getbuffer, view_buffer},
+    {0, NULL},
+};
+
+PyType_Spec view_spec = {
+    .name = "mpqueue._native.View",
+    .basicsize = sizeof(struct view_object),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .slots = view_slots,
+};
