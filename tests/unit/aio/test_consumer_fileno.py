@@ -109,22 +109,6 @@ def test_seal_signals_the_fd_once_all_items_are_settled(open_queue: OpenQueue) -
             c.reserve(0)
 
 
-def test_acks_that_advance_the_ack_window_signal_the_fd(open_queue: OpenQueue) -> None:
-    q = open_queue(ack_window=64, durability="none")
-    q.put_many([b"%d" % number for number in range(200)])
-    with q.consumer() as c:
-        c.fileno()
-        held = c.reserve_many(1000, timeout=0)
-        assert len(held) < 200
-        assert c.reserve(0) is None
-        seen = len(held)
-        while seen < 200:
-            c.ack_many(held)
-            held = [take(c)]
-            seen += 1
-        held[0].ack()
-
-
 def test_put_in_another_process_signals_the_fd(
     open_queue: OpenQueue, run_python: RunPython
 ) -> None:

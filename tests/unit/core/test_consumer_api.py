@@ -180,7 +180,7 @@ def test_context_manager_acks_or_nacks(q: mpqueue.Queue, c: mpqueue.Consumer) ->
             raise error
         assert q.qsize() == 1
     with c.reserve() as item:
-        assert item.attempts == 3
+        assert item.attempts == 2
     assert len(q) == 0
     q.put(b"y")
     with c.reserve() as item:
@@ -705,7 +705,7 @@ def test_termination_signal_leaves_the_item_in_the_queue(
         os.kill(pid, signal.SIGTERM)
         assert os.waitpid(pid, 0)[1] == 0
         with q.consumer() as c, c.reserve() as item:
-            assert (item.body, item.attempts) == (b"x", 2)
+            assert (item.body, item.attempts) == (b"x", 1)
         q.close()
         """,
         spool,

@@ -135,21 +135,16 @@ def test_drain_delivers_each_item_once(filled: Filled, seed: int) -> None:
     assert len(q) == len(present)
 
 
-def test_drain_relocates_a_delayed_item_to_reach_the_rest(open_queue: OpenQueue) -> None:
-    q = open_queue(ack_window=1024)
+def test_drain_delivers_each_item_once_however_many_fail(open_queue: OpenQueue) -> None:
+    q = open_queue()
     q.put(b"delayed", delay=3600)
-    seqs = [seq for _ in range(6) for seq in q.put_many([b"x"] * 400)]
+    q.put_many([b"x"] * 33_000, atomic=False)
+    seqs = []
     with q.consumer() as c:
-        assert [item.seq for item in c.drain(ack="on_read")] == seqs
-
-
-def test_drain_raises_when_the_ack_window_is_full(open_queue: OpenQueue) -> None:
-    q = open_queue(ack_window=1024)
-    for _ in range(3):
-        q.put_many([b"x"] * 400)
-    with q.consumer() as c, pytest.raises(mpqueue.UnsettledItem, match="ack_window"):
         for item in c.drain():
+            seqs.append(item.seq)
             item.nack()
+    assert seqs == list(range(2, 33_002))
 
 
 @pytest.mark.parametrize("call", ["__enter__", "nack", "dead_letter", "release"])

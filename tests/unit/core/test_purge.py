@@ -27,17 +27,16 @@ def test_purge_discards_ready_and_delayed_items_durably(
 
 
 def test_purge_keeps_items_in_flight_and_dead_letters(spool: Path) -> None:
-    with mpqueue.Queue(spool, ack_window=64) as q, q.consumer() as c:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
         q.put_many([b"x"] * 10)
         dead, held, retried = c.reserve_many(3)
         dead.dead_letter("test")
         retried.nack(delay=3600)
         assert (q.purge(), len(q), len(q.dead)) == (8, 1, 1)
-        q.put_many([b"x"] * 100)
-        with pytest.raises(mpqueue.UnsettledItem, match="stopped after 52 items"):
-            q.purge()
+        q.put_many([b"x"] * 40_000, atomic=False)
+        assert (q.purge(), len(q)) == (40_000, 1)
         held.ack()
-        assert (q.purge(), len(q)) == (48, 0)
+        assert (q.purge(), len(q)) == (0, 0)
 
 
 def test_purge_requires_the_consumer_role(spool: Path) -> None:

@@ -349,7 +349,6 @@ def test_options_are_kept_and_unsafe_differences_raise(open_queue: OpenQueue) ->
         ("durability", "eventual"),
         ("interval", -0.1),
         ("interval", float("nan")),
-        ("ack_window", 33),
     ],
 )
 def test_invalid_options_are_rejected_and_no_queue_is_created(
@@ -366,7 +365,7 @@ def test_set_options_reaches_every_handle(open_queue: OpenQueue) -> None:
     q.put_many([b"a", b"b"])
     assert (other.options.capacity, other.options.max_bytes) == (None, 4096)
     assert other.options.retain == 1.5
-    for fixed in ({"segment_size": 1 << 20}, {"ack_window": 64}, {"max_members": 8}):
+    for fixed in ({"segment_size": 1 << 20}, {"max_members": 8}):
         with pytest.raises(ValueError, match=next(iter(fixed))):
             q.set_options(**fixed)
     with pytest.raises(TypeError, match="colour"):

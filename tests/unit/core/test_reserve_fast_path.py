@@ -77,7 +77,7 @@ def _program(q: mpqueue.Queue, seed: int) -> Iterator[object]:
 def test_fast_path_matches_the_general_scan(tmp_path: Path, seed: int) -> None:
     seen = []
     for lease in (None, 1e6):
-        options = {"segment_size": 1 << 16, "ack_window": 192, "lease_timeout": lease}
+        options = {"segment_size": 1 << 16, "lease_timeout": lease}
         with mpqueue.Queue(tmp_path / "spool", durability="none", **options) as q:
             seen.append([*_program(q, seed)])
         mpqueue.destroy(tmp_path / "spool")

@@ -33,14 +33,13 @@ def test_max_bytes_is_reached_before_max_segments(spool: Path, sizes: tuple[int,
 
 def test_a_small_queue_takes_little_disk_space(spool: Path) -> None:
     with mpqueue.Queue(spool, max_bytes=MIB, durability="none") as q, q.consumer() as c:
-        q.put(b"held")
-        with c.reserve(), pytest.raises(mpqueue.Full, match="max_segments"):
-            try:
-                for _ in range(100):
-                    q.put_nowait(bytes(100_000))
-                    c.take()
-            finally:
-                assert sum(file.stat().st_blocks * 512 for file in spool.iterdir()) <= 8 * MIB
+        q.put(b"slow")
+        with c.reserve():
+            for _ in range(200):
+                q.put(bytes(100_000), timeout=10)
+                c.take()
+            q.put_many([bytes(100_000)] * 10, atomic=False)
+            assert sum(file.stat().st_blocks * 512 for file in spool.iterdir()) <= 8 * MIB
 
 
 @pytest.mark.parametrize(

@@ -255,24 +255,6 @@ def test_segments_and_their_bytes_agree_with_the_directory(
         assert stats.capacity_bytes == 5 * (SEGMENT - layout.SEGMENT_FIRST)
         for item in c.drain(ack="on_read"):
             assert item.body == body
-    assert q.stats().blocked_on_window is False
-
-
-def test_full_ack_window_is_reported(open_queue: OpenQueue) -> None:
-    q = open_queue(durability="none", ack_window=64)
-    q.put_many([b"x"] * 100)
-    with q.consumer() as c:
-        items = c.reserve_many(100, timeout=0)
-        assert [item.seq for item in items] == list(range(1, 64))  # Two 32-bit bitmap words.
-        assert q.stats().blocked_on_window is True
-        assert (q.stats().ready_items, q.stats().reserved_items) == (37, 63)
-        c.ack_many(items[1:])
-        assert c.reserve(timeout=0) is None
-        assert q.stats().blocked_on_window is True
-        items[0].ack()
-        with c.reserve(timeout=0) as item:
-            assert item.seq == 64
-        assert q.stats().blocked_on_window is False
 
 
 # ---- persistence and access from other processes
@@ -289,7 +271,7 @@ def _exercise(q: mpqueue.Queue) -> None:
     assert q.put(b"x", block=False, on_full="drop") is None
     q.set_options(capacity=None)
     with q.consumer() as c:
-        c.reserve().nack()
+        c.reserve().nack(0)
         for item in c.reserve_many(5):
             item.ack()
         c.skip()
@@ -297,7 +279,7 @@ def _exercise(q: mpqueue.Queue) -> None:
         held = c.reserve_many(2)
         assert held
         c.checkpoint()
-        held[0].nack()
+        held[0].nack(0)
         del held
 
 

@@ -115,8 +115,8 @@ def test_missing_task_done_warns_and_then_raises(
             if only_one_missing:
                 q.task_done()
 
-    monkeypatch.setattr("mpqueue.stores.queue._UNACKED_MAX", 1536)
-    with opener(**({"ack_window": 1536} if opener.func is mpqueue.Queue else {})) as q:
+    monkeypatch.setattr(_tasks, "UNACKED_MAX", 1536)
+    with opener() as q:
         q.put_many(jobs(2000))
         q.get()
         with pytest.warns(RuntimeWarning, match=REMEDIES):
@@ -124,6 +124,36 @@ def test_missing_task_done_warns_and_then_raises(
         with pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
             consume(2000)
         assert len(q) == 2000
+
+
+def test_items_without_task_done_do_not_accumulate_forever(
+    opener: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_tasks, "UNACKED_MAX", 10)
+    with opener() as q:
+        q.put_many(jobs(100))
+        with pytest.raises(mpqueue.UnfinishedTasks, match=REMEDIES):
+            for _ in range(50):
+                q.task_done(q.get_nowait())
+                q.get_nowait()
+
+
+def test_interrupted_items_do_not_accumulate_forever(
+    opener: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_tasks, "UNACKED_MAX", 10)
+    with opener() as q:
+        q.put_many(jobs(11))
+        for _ in range(10):
+            with suppress(KeyboardInterrupt):
+                try:
+                    q.get_nowait()
+                    raise KeyboardInterrupt
+                finally:
+                    q.task_done()
+        for job in jobs(11):
+            assert q.get_nowait() == job
+            q.task_done()
 
 
 @pytest.mark.usefixtures("no_grace")

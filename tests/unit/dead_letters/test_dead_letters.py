@@ -425,50 +425,27 @@ def test_dead_letter_added_during_a_drop_is_kept(
         assert q.dead.drop(select) == 2
         assert bodies(q) == [b"new"]
         dead = q.dead
-        real = dead._bounds
+        real = mpqueue.Consumer._end_seq
 
-        def bounds(letters: mpqueue.Queue) -> tuple[int, int]:
-            found = real(letters)
+        def end_seq(consumer: mpqueue.Consumer) -> int:
+            found = real(consumer)
             q.put(b"newer")
             c.reserve().dead_letter()
             return found
 
-        monkeypatch.setattr(dead, "_bounds", bounds)
+        monkeypatch.setattr(mpqueue.Consumer, "_end_seq", end_seq)
         assert dead.purge() == 1
         assert bodies(q) == [b"newer"]
 
 
-def test_dead_letter_beyond_the_ack_window_can_be_selected(open_queue: OpenQueue) -> None:
-    """The ack window is 512 items, so reaching a later dead letter moves others to the tail."""
-
-    def snapshot() -> dict[str, dict[str, object]]:
-        return {letter.id: {**vars(letter), "seq": 0} for letter in q.dead}
-
-    q = open_queue(ack_window=64, durability="none")
-    add_dead_letters(q, *(b"%d" % number for number in range(1500)))
-    add_dead_letters(q, b"far", reason="parked")
-    add_dead_letters(q, b"last")
-    before = snapshot()
-    with q.consumer() as c:
-        assert c.unpark() == 1
-        assert c.take(0).body == b"far"
-    after = snapshot()
-    assert len(q.dead) == len(after) == 1501, "relocation must not lose or duplicate dead letters"
-    assert {**before, **after} == before, "relocation must preserve every field except seq"
-    order = [letter.body for letter in q.dead]
-    assert [int(body) for body in order[order.index(b"last") + 1 :]] == list(range(1052))
-    assert q.dead.sweep(keep=2) == 1499
-    assert bodies(q) == [b"1499", b"last"], "sweep must keep the newest, regardless of position"
-
-
-def test_repeated_selective_redrives_keep_disk_usage_bounded(open_queue: OpenQueue) -> None:
-    q = open_queue(ack_window=64, durability="none")
-    add_dead_letters(q, *(b"%d" % number for number in range(3000)))
-    size = sum(file.stat().st_size for file in Path(q.dead.path).glob("segment-*"))
-    for rest in range(10):
-        wanted = [body for number in range(300) if (body := b"%d" % (10 * number + rest))]
-        assert q.dead.redrive(lambda letter, rest=rest: int(letter.body) % 10 == rest) == 300
-        assert sorted(body for body, _, _ in drain(q)) == sorted(wanted)
-        assert len(q.dead) == 2700 - 300 * rest
-        now = sum(file.stat().st_size for file in Path(q.dead.path).glob("segment-*"))
-        assert now <= 2 * size, "space used by relocation must be reclaimed"
+def test_unselected_dead_letters_stay_in_place_however_many(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    add_dead_letters(q, b"first")
+    assert q.dead.queue is not None
+    q.dead.queue.put_many([b"kept"] * 33_000, atomic=False)
+    add_dead_letters(q, b"far", b"last")
+    assert q.dead.redrive([33_002]) == 1
+    assert [body for body, _, _ in drain(q)] == [b"far"]
+    with q.dead.queue.consumer() as c:
+        rest = [(item.seq, item.attempts) for item in c.drain(ack="on_read")]
+    assert rest == [(seq, 1) for seq in range(1, 33_004) if seq != 33_002]

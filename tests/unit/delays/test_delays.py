@@ -124,30 +124,13 @@ def test_invalid_delay_is_rejected(open_queue: OpenQueue, delay: float) -> None:
     assert q.stats().items_enqueued == 1
 
 
-def test_number_of_delayed_items_is_limited_to_half_the_ack_window(open_queue: OpenQueue) -> None:
-    q = open_queue(durability="none", ack_window=64)
-    with pytest.raises(mpqueue.TooLarge, match="ack_window / 2"):
-        q.put_many([b"x"] * 33, delay=3600)
-    q.put_many([b"x"] * 32, delay=3600)
-    with pytest.raises(mpqueue.Full, match="32 items are delayed") as full:
-        q.put_nowait(b"x", delay=3600)
-    assert full.value.reason == "scheduled"
-    with pytest.raises(mpqueue.Full):
-        q.put_many([b"x"] * 2, delay=1, block=False)
-    assert q.put(b"x", delay=0) == 33, "the limit must not apply to items without a delay"
-    with q.consumer() as c:
-        assert c.discard_until(2) == 1
-    assert q.put_nowait(b"x", delay=3600) == 34
-
-
 def test_keys_headers_and_delays_can_be_combined(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=100)
     assert q.put(b"a", key="k", headers={"h": "v"}, delay=0.001) == 1
     assert q.put(b"b", key="k", delay=3600) == 1
     assert q.put_many([b"c", b"d", b"e"], keys=["k", "l", None], delay=0.001) == [1, 2, 3]
     with q.consumer() as c:
-        # Sort the items, because one that becomes due during the scan can overtake earlier ones.
-        items = sorted((c.reserve() for _ in range(3)), key=lambda item: item.body)
+        items = [c.reserve() for _ in range(3)]
         assert [(item.key, item.headers) for item in items] == [
             (b"k", {"h": "v"}),
             (b"l", {}),
@@ -166,9 +149,9 @@ def test_each_item_of_a_batch_has_its_own_delay(open_queue: OpenQueue) -> None:
         batch.append(b"soon", delay=0.001, key="m")
         batch.append(b"at once", delay=0)
     assert batch.seqs == [2, 3, 1, 4, 5]
-    assert q.stats().scheduled_items == 2
     with q.consumer() as c:
         items = [c.reserve() for _ in range(4)]
+        assert q.stats().scheduled_items == 1
         assert sorted(bodies(items)) == [b"at once", b"first", b"now", b"soon"]
         assert {item.key for item in items} == {b"k", b"l", b"m", None}
         assert c.reserve(timeout=0) is None
@@ -193,11 +176,11 @@ def test_batch_keeps_its_delays_after_full(open_queue: OpenQueue) -> None:
 def test_put_array_delays_every_row(open_queue: OpenQueue) -> None:
     q = open_queue()
     rows = numpy.arange(6, dtype="u4").reshape(3, 2)
+    assert q.put_array(rows, delay=3600, atomic=False) == [range(1, 4)]
+    assert q.stats().scheduled_items == 3
     q.put_array(rows, delay=0.01)
-    assert q.put_array(rows, delay=3600, atomic=False) == [range(4, 7)]
-    assert q.stats().scheduled_items == 6
     with q.consumer() as c:
-        assert sorted(c.take().array("u4").tolist() for _ in rows) == rows.tolist()
+        assert [c.take().array("u4").tolist() for _ in rows] == rows.tolist()
         assert (q.stats().scheduled_items, c.reserve(timeout=0)) == (3, None)
 
 
@@ -209,21 +192,6 @@ def test_sealed_queue_still_delivers_delayed_items(open_queue: OpenQueue) -> Non
         assert [item.body for item in c.follow(ack="on_read")] == [b"x"]
         with pytest.raises(mpqueue.Sealed):
             c.next_delay()
-
-
-def test_delayed_items_do_not_pin_the_ack_window_or_segments(open_queue: OpenQueue) -> None:
-    """The ack window and segment limit are small, so the ready items exceed both several times."""
-    q = open_queue(durability="none", ack_window=4096, segment_size=1 << 16, max_segments=8)
-    q.put_many([b"%d" % number for number in range(500)], atomic=False, delay=3600)
-    with q.consumer() as c:
-        for number in range(20_000):
-            q.put(b"%d" % number)
-            with c.reserve() as item:
-                assert item.body == b"%d" % number
-        stats = q.stats()
-        assert (stats.depth, stats.scheduled_items) == (500, 500)
-        assert stats.items_moved > 500, "the delayed items must be relocated repeatedly"
-        assert stats.segments <= 8
 
 
 def test_items_with_the_same_due_time_stay_in_order(open_queue: OpenQueue) -> None:
