@@ -88,7 +88,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
                     self._refund(seq)
                     self._return(seq)
                 else:
-                    self._postpone(seq, attempts.backoff(self.queue, self.queue._counts[seq]))
+                    self._postpone(seq, attempts.backoff(self.queue, delivery.attempts))
         while self._delayed and self._delayed[0][0] <= time.monotonic():
             bisect.insort(self._returned, heapq.heappop(self._delayed)[1])
         while self._leases and self._leases[0][0] <= time.monotonic():
@@ -242,7 +242,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             self._guard.commit(ops, False)
         with self._lock:
             self._check()
-            queue._counts[item.seq] = item.attempts
+            queue._counts[item.seq] = delivery.attempts = item.attempts
             queue._counters["delivered_items"] += 1
             queue._counters["redelivered_items"] += item.attempts > 1
             if queue.lease_timeout is not None:
@@ -772,7 +772,7 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
 
     def _refund(self, seq: int) -> None:
         """Undo the attempt of an item in flight, which close() stores. The lock is held."""
-        self.queue._counts[seq] -= 1
+        self.queue._counts[seq] = self._in_flight[seq].attempts - 1
         self._refunded.add(seq)
 
     def __reduce__(self) -> NoReturn:

@@ -25,6 +25,7 @@ class Delivery:
     """The state of one delivery of an item."""
 
     size: int = 0
+    attempts: int = 0  # The number of deliveries, including this one.
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.

@@ -160,7 +160,7 @@ def test_item_is_redelivered_after_close_inside_the_loop(open_queue: OpenQueue) 
                         await c.close()
             async with q.consumer() as c:
                 item = await c.reserve()
-                assert item.attempts == 2
+                assert (item.body, item.attempts) == (b"a", 1)
                 item.ack()
 
     asyncio.run(main())

@@ -97,6 +97,7 @@ def test_out_of_order_acks_survive_reopening(open_one: Open) -> None:
             items[at].ack()
             items[at].ack(durable=True)
         ids = [items[1].id, items[4].id]
+        assert (items[1].body, items[4].body) == (b"1", b"4")
     with q.consumer() as c:
         again = c.reserve_many(5)
         assert [(item.body, item.attempts) for item in again] == [(b"1", 2), (b"4", 2), (b"5", 1)]
@@ -145,7 +146,7 @@ def test_with_block_acks_or_nacks(open_one: Open) -> None:
             with pytest.raises(error), c.reserve():
                 raise error
         with c.reserve() as item:
-            assert item.attempts == 3
+            assert item.attempts == 2
         assert len(q) == 0
         put(q, 1)
         with pytest.warns(RuntimeWarning, match="without ack or nack"):
