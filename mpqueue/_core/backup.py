@@ -35,14 +35,14 @@ from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
 from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
-from mpqueue._model import layout
+from mpqueue._model import layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._util import descriptors
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import open_file, read_file, read_meta, xxh64
-from mpqueue.reader.segment import SEGMENT_NAME, list_segments
+from mpqueue.reader.segment import SEGMENT_NAME, SegmentFile, list_segments
 
 CHUNK = 1 << 20
 TRIES = 1000
@@ -198,7 +198,10 @@ class _Snapshot:
         """Write and sync all files of the copy, with `meta` last."""
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
-        for generation, descriptor in self._files.items():
+        acks = Acks(self._control, None)
+        counted = acks.unmarked_attempts().items()
+        attempts = {seq: number for seq, number in counted if number and not acks.passed(seq)}
+        for generation, descriptor in sorted(self._files.items()):
             size = os.fstat(descriptor).st_size
             with self._file(target / layout.segment_name(generation)) as out:
                 # Allocate the whole file, or later puts into it could fail on a full disk.
@@ -208,15 +211,33 @@ class _Snapshot:
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
+                if attempts and layout.position(generation, size) > acks.window_position:
+                    self._mark_attempts(target, generation, out, attempts)
         if self._meta.options["key_window"]:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
             self._write_file(target / forward_state.NAME, self._forwarded())
-        self._write_file(target / "cursor", 2 * self._cursor())
+        self._write_file(target / "cursor", 2 * self._cursor(acks))
         self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())
         _sync(target)
         (target / TEMPORARY_META).rename(target / "meta")
         _sync(target)
+
+    def _mark_attempts(
+        self, target: Path, generation: int, out: int, attempts: dict[int, int]
+    ) -> None:
+        """Move the attempts that only `control` stores from `attempts` into a segment's copy."""
+        window, offset = layout.position_parts(self._control.consumer["window_position"])
+        start = max(offset if generation == window else 0, layout.SEGMENT_FIRST)
+        last = max(attempts)
+        with contextlib.closing(SegmentFile(target, generation, self._meta)) as segment:
+            for frame, at in segment.headers(start, segment.size):
+                if frame["seq"] > last:
+                    attempts.clear()
+                    break
+                number = attempts.pop(frame["seq"], 0)
+                if number and frame["state"] & 0xFF == layout.READY:
+                    os.pwrite(out, mark.held(number).to_bytes(8, "little"), at)
 
     def _forwarded(self) -> bytes:
         """Return the forwarding state, which lets the copy resume at the same sink offset."""
@@ -257,10 +278,9 @@ class _Snapshot:
         )
         return pack_meta_slot(values)
 
-    def _cursor(self) -> bytes:
+    def _cursor(self, acks: Acks) -> bytes:
         """Return the cursor slot that a consumer would have written for the captured acks."""
         control = self._control
-        acks = Acks(control, None)
         bitmap, values = acks.bitmap(), control.values
         head = {
             "magic": layout.CURSOR_MAGIC,

@@ -1,4 +1,4 @@
-"""Decode marks, mirroring `native/log/mark.c`.
+"""Encode and decode marks, mirroring `native/log/mark.c`.
 
 A mark is the state word of a frame when it records whether the item is held or settled. The frame's
 checksums do not cover it, so it has four check bits. If they do not match, only its code is used.
@@ -28,17 +28,25 @@ class Mark(NamedTuple):
     release: int = 0
 
 
+def _check_bits(payload: int) -> int:
+    for shift in (32, 16, 8, 4):
+        payload ^= payload >> shift
+    return payload & 0xF
+
+
+def held(attempts: int) -> int:
+    """Return the mark of a held item without a due time, whose last attempt is not confirmed."""
+    return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
+
+
 def decode(state: int) -> Mark | None:
     """Return the mark in a frame's state word, or None if the frame has no mark."""
     code = CODE_OF_BYTE[state & 0xFF]
     if not code:
         return None
-    parity = state >> 8
-    for shift in (32, 16, 8, 4):
-        parity ^= parity >> shift
-    if code == layout.MARK_DELAYED or parity & 0xF:
-        return Mark()
     payload = state >> PAYLOAD_SHIFT
+    if code == layout.MARK_DELAYED or state >> 8 & 0xF != _check_bits(payload):
+        return Mark()
     if code == layout.MARK_SETTLED:
         return Mark(release=payload)
     units = payload >> ATTEMPTS_BITS

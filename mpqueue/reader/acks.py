@@ -93,10 +93,14 @@ class Acks:
         """Return the stored number of deliveries of an item, given the state word of its frame."""
         if (found := mark.decode(state)) is not None:
             return found.attempts
+        return self.unmarked_attempts().get(seq, 0)
+
+    def unmarked_attempts(self) -> Mapping[int, int]:
+        """Return the delivery counts that apply to items without a mark, by sequence number."""
         if self._unparsed is not None:
             self._load_attempts(self._unparsed)
             self._unparsed = None
-        return self._attempts.get(seq, 0)
+        return self._attempts
 
     def _load_record(self, record: Mapping[str, int]) -> None:
         self.window_start, self.window_position = record["window_start"], record["window_position"]

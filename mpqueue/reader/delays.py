@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from mpqueue._model import extension, layout, mark
 from mpqueue.reader.control import Control, is_kept
-from mpqueue.reader.files import xxh64
 from mpqueue.reader.frame import Source
 from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 
@@ -75,7 +74,7 @@ def _ranges(
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
     """Return the due time or the time of the put of the first unsettled item in a range, or 0."""
     for segment, offset, limit in _ranges(source, control, start, end):
-        for frame, at in _headers(source, segment, offset, limit):
+        for frame, at in segment.headers(offset, limit):
             gap = layout.CODE_OF_BYTE[frame["state"] & 0xFF] == layout.GAP
             if gap or source.acks.settled(frame["seq"], frame["state"]):
                 continue
@@ -85,20 +84,3 @@ def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
                 due = extension.integer(extension.unpack(data), layout.EXT_NOT_BEFORE)
             return due or int(frame["enqueued_at"])
     return 0
-
-
-def _headers(
-    source: Source, segment: SegmentFile, offset: int, limit: int
-) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield the header and offset of consecutive items, stopping at the first corrupt header."""
-    while offset < limit:
-        raw = segment.read(offset, layout.FRAME_HEADER)
-        if len(raw) < layout.FRAME_HEADER:
-            return
-        frame = layout.FRAME.unpack(raw)
-        seed = layout.header_seed(source.meta.hash_seed, segment.generation, offset)
-        if xxh64(raw[8:32], seed) != frame["header_hash"]:
-            return
-        if not frame["flags"] & layout.FLAG_PAD:
-            yield frame, offset
-        offset += layout.frame_extent(frame["ext_length"], frame["length"])

@@ -8,7 +8,7 @@ import re
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpqueue._model import layout
 from mpqueue._util import descriptors
@@ -58,6 +58,7 @@ class SegmentFile:
     def __init__(self, directory: Path, generation: int, meta: Meta) -> None:
         """Open the file and read its headers. Raise FileNotFoundError if it was reclaimed."""
         self.generation = generation
+        self._hash_seed = meta.hash_seed
         self.name = layout.segment_name(generation)
         self._file = descriptors.Descriptor(open_file(directory / self.name), directory / self.name)
         # Disable read-ahead, which would create large folios (groups of pages) in the page cache.
@@ -93,6 +94,23 @@ class SegmentFile:
         """Return `length` bytes starting at `offset`, or fewer at the end of the file."""
         data, start = self.window(offset, length)
         return data[offset - start : offset - start + length]
+
+    def headers(self, offset: int, limit: int) -> Iterator[tuple[dict[str, Any], int]]:
+        """Yield the header and offset of consecutive frames, up to the first corrupt header.
+
+        Padding is skipped. Use `SegmentScan` to continue after corruption.
+        """
+        while offset < limit:
+            raw = self.read(offset, layout.FRAME_HEADER)
+            if len(raw) < layout.FRAME_HEADER:
+                return
+            frame = layout.FRAME.unpack(raw)
+            seed = layout.header_seed(self._hash_seed, self.generation, offset)
+            if xxh64(raw[8:32], seed) != frame["header_hash"]:
+                return
+            if not frame["flags"] & layout.FLAG_PAD:
+                yield frame, offset
+            offset += layout.frame_extent(frame["ext_length"], frame["length"])
 
     def discard_buffer(self) -> None:
         """Discard the buffer, so that the next read returns the current file contents."""

@@ -120,8 +120,7 @@ def test_backup_preserves_everything_except_the_queue_uuid(spool: Path, tmp_path
         with mpqueue.Queue(copy) as other:
             assert other.options == queue.options
             assert other.uuid != queue.uuid
-            with other.consumer():  # The consumer counts the delayed items.
-                assert other.stats().scheduled_items == 1
+            assert other.stats().scheduled_items == 1
             assert [letter.reason for letter in other.dead] == ["broken"]
             assert other.put(b"", key="key 50") == 51, "an acked key must still deduplicate"
             new = {other.put(b"there"), other.put(b"there")}
@@ -234,9 +233,10 @@ def test_backup_retries_if_segments_are_deleted_before_it_locks_them(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with mpqueue.Queue(spool, **SMALL, keep_segments=0) as queue:
-        queue.put_many([b"%d" % number * 5000 for number in range(50)], atomic=False)
+        queue.put(b"0")
 
         def drain() -> None:
+            queue.put_many([b"%d" % number * 5000 for number in range(1, 50)], atomic=False)
             with queue.consumer() as consumer:
                 consumer.ack_many(consumer.reserve_many(40))
                 consumer.checkpoint()
@@ -244,6 +244,51 @@ def test_backup_retries_if_segments_are_deleted_before_it_locks_them(
         before_step(monkeypatch, 1, drain)
         mpqueue.backup(spool, tmp_path / "copy")
     assert bodies(tmp_path / "copy") == [b"%d" % number * 5000 for number in range(40, 50)]
+
+
+@pytest.mark.parametrize("step", range(3))
+@pytest.mark.parametrize("action", ["hold", "settle", "compact"])
+def test_backup_is_consistent_while_held_items_change(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: str, step: int
+) -> None:
+    with mpqueue.Queue(spool, **SMALL, max_segments=12) as queue, queue.consumer() as consumer:
+        in_flight: list[mpqueue.Item[bytes]] = []
+        snapshots: list[set[bytes]] = []
+        unsettled: set[bytes] = set()
+
+        def hold(number: int, delay: float) -> None:
+            """Leave one item unsettled in each of `number` segments."""
+            for _ in range(number):
+                body = os.urandom(8)
+                unsettled.add(body)
+                queue.put(body, delay=delay)
+                in_flight.extend(consumer.reserve_many(1, timeout=0))
+                queue.put(bytes(48_900), timeout=30)
+                consumer.reserve(0).ack()
+                consumer.checkpoint()
+
+        def act() -> None:
+            if action == "settle":
+                unsettled.difference_update(bytes(item.body) for item in in_flight)
+                consumer.ack_many(in_flight)
+            hold(2 if action == "hold" else 12, 3600 if action != "hold" else 0)
+            assert action == "hold" or queue.stats().items_moved
+            snapshots.append(set(unsettled))
+
+        hold(2, 3600)
+        hold(3, 0)
+        snapshots.append(set(unsettled))
+        before_step(monkeypatch, step, act)
+        result = mpqueue.backup(spool, tmp_path / "copy")
+    assert not [found for found in verify(result.path).findings if found.severity != "note"]
+    with mpqueue.Queue(result.path) as copy, copy.consumer() as consumer:
+        with mpqueue.inspect(result.path) as view:
+            records = list(view.items())
+        assert {record.body for record in records} in snapshots
+        stats = copy.stats()
+        assert (stats.depth, result.items, stats.lost_items) == (len(records), len(records), 0)
+        delivered = [item.seq for item in consumer.drain(ack="on_read")]
+        assert delivered == [record.seq for record in records if not record.due_at]
 
 
 @pytest.mark.parametrize("way", ["dead-letter", "redrive"])

@@ -60,18 +60,19 @@ def exported(spool: Path) -> list[bytes]:
     ):
         queue.put(b"acked")
         consumer.reserve().ack()
+        queue.put(b"retried later")
+        consumer.reserve().nack(5000)
         queue.put(b"tried twice", headers={"a": "b"})
         for _ in range(2):
             with contextlib.suppress(ValueError), consumer.reserve():
                 raise ValueError("\u00e4, or nothing")
+        consumer.requeue(consumer.reserve())  # The copy stores the failure history.
         queue.put(b"plain")
         queue.put(bytes(range(256)) * 5, headers={"kind": "binary", "empty": ""})
         queue.put(b"", key=b"\xff\0key")
         queue.put("text \u00e4\n".encode(), key="order-17")
         queue.put(b"later", delay=5000)
-        while len(ready := consumer.peek_many(9)) < 5:
-            pass  # Wait for the backoff of the failed item to expire.
-        return [item.body for item in ready]
+        return [item.body for item in consumer.peek_many(9)]
 
 
 FORMATS = pytest.mark.parametrize(
@@ -97,10 +98,13 @@ def test_export_and_import_preserve_every_field(
     run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]
 ) -> None:
     before = item_fields(spool)
-    assert [fields[0][2] for fields in before if fields[0][4] == b"tried twice"] == [2]
+    (tried,) = (fields for fields in before if fields[0][4] == b"tried twice")
+    assert (tried[0][2], len(tried[2])) == (3, 2)
+    (retried,) = (fields for fields in before if fields[0][4] == b"retried later")
+    assert (retried[0][2], retried[1] > time.time()) == (1, True)
     data = run("export", spool, *form)[1]
     second, third = tmp_path / "second", tmp_path / "third"
-    for expected in ("6 items were put\n", "0 items were put, 6 already imported\n"):
+    for expected in ("7 items were put\n", "0 items were put, 7 already imported\n"):
         code, _, stderr = run("import", second, *form, stdin=data)
         assert (code, stderr.endswith(expected)) == (0, True), stderr
     run("import", third, *form, stdin=run("export", second, *form)[1])
@@ -149,7 +153,9 @@ def test_u32_frames_carry_only_bodies(run: Run, spool: Path, exported: list[byte
     data = run("export", spool, "--frame", "u32")[1]
     other = spool.with_name("other")
     assert run("import", other, "--frame", "u32", stdin=data)[0] == 0
-    assert sorted(drained(other)) == sorted((body, {}, None) for body in [*exported, b"later"])
+    assert sorted(drained(other)) == sorted(
+        (body, {}, None) for body in [*exported, b"later", b"retried later"]
+    )
 
 
 def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from mpqueue._model import layout
+from mpqueue._model import layout, mark
 
 NATIVE = Path(__file__).resolve().parents[3] / "mpqueue" / "native"
 CONSTANTS = {
@@ -35,6 +35,11 @@ CONSTANTS = {
     "MPQ_READY": layout.READY,
     "MPQ_GAP": layout.GAP,
     "MPQ_PAD": layout.PAD,
+    "MPQ_MARK_DELAYED": layout.MARK_DELAYED,
+    "MPQ_MARK_HELD": layout.MARK_HELD,
+    "MPQ_MARK_SETTLED": layout.MARK_SETTLED,
+    "MPQ_MARK_DUE_SHIFT": layout.MARK_DUE_SHIFT,
+    "MPQ_FLAG_DELAYED": layout.FLAG_DELAYED,
     "MPQ_FRAME_ALIGN": layout.FRAME_ALIGN,
     "MPQ_FRAME_HEADER": layout.FRAME_HEADER,
     "MPQ_FLAG_PAD": layout.FLAG_PAD,
@@ -123,10 +128,10 @@ def test_offsets_sizes_and_constants_match_the_c_header(tmp_path: Path) -> None:
 
 
 def test_state_code_tolerates_one_flipped_bit() -> None:
-    for code in layout.CODES:
-        assert layout.CODE_OF_BYTE[code] == code
-        for bit in range(8):
-            assert layout.CODE_OF_BYTE[code ^ (1 << bit)] == code
+    for code in (*layout.CODES, *layout.MARKS):
+        expected = (layout.READY, code) if code in layout.MARKS else (code, 0)
+        for byte in (code, *(code ^ 1 << bit for bit in range(8))):
+            assert (layout.CODE_OF_BYTE[byte], mark.CODE_OF_BYTE[byte]) == expected
 
 
 def test_positions_round_trip_and_order() -> None:

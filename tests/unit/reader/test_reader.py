@@ -40,8 +40,9 @@ def image(tmp_path: Path) -> Image:
 def test_records_contain_all_stored_fields(image: Image) -> None:
     segment = image.segment()
     segment.put(b"")
-    segment.put(b"x" * 1000, ext=headers_entry({"kind": "mail", "n": "1"}))
-    image.attempts = {2: 5}
+    ext = headers_entry({"kind": "mail", "n": "1"})
+    # The mark has 5 attempts, and so its check bits are 5 too.
+    segment.put(b"x" * 1000, ext=ext, code=layout.MARK_HELD, incarnation=0x55)
     with inspect(image.write()) as view:
         records = list(view.items())
         assert view.meta.window_items == 64
@@ -431,9 +432,9 @@ def test_meta_requires_one_valid_slot(image: Image) -> None:
 def test_newer_format_and_missing_queue_are_rejected(image: Image, tmp_path: Path) -> None:
     with pytest.raises(NotAQueue, match="mpqueue init"):
         inspect(tmp_path / "nothing")
-    image.meta = {"version": 2}
+    image.meta = {"version": 3}
     image.segment().put(b"one")
-    with pytest.raises(FormatError, match="version 2"):
+    with pytest.raises(FormatError, match="version 3"):
         inspect(image.write())
 
 
