@@ -211,8 +211,10 @@ class _Snapshot:
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
-                if attempts and layout.position(generation, size) > acks.window_position:
-                    self._mark_attempts(target, generation, out, attempts)
+                if generation >= layout.position_parts(acks.window_position)[0]:
+                    self._clear_detached(generation, out)
+                    if attempts:
+                        self._mark_attempts(target, generation, out, attempts)
         if self._meta.options["key_window"]:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
@@ -222,6 +224,18 @@ class _Snapshot:
         _sync(target)
         (target / TEMPORARY_META).rename(target / "meta")
         _sync(target)
+
+    def _clear_detached(self, generation: int, out: int) -> None:
+        """Undo in a segment's copy that the consumer detached the segment after the snapshot.
+
+        If the copy lost its cursor, the segment's items would otherwise count as settled.
+        """
+        seed = layout.header_seed(self._meta.hash_seed, generation, 0)
+        for at in (layout.SEGMENT_ROLL_A, layout.SEGMENT_ROLL_B):
+            raw = os.pread(self._files[generation], layout.ROLL.size, at)
+            if int.from_bytes(raw[-8:], "little") == xxh64(raw[:-8], seed):
+                raw = layout.ROLL.pack({**layout.ROLL.unpack(raw), "detached": 0})[:-8]
+                os.pwrite(out, raw + xxh64(raw, seed).to_bytes(8, "little"), at)
 
     def _mark_attempts(
         self, target: Path, generation: int, out: int, attempts: dict[int, int]

@@ -114,7 +114,7 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
     }
     const uint64_t missing = expected - mpq_min64(expected, r->held_items);
     r->report->items += r->held_items;
-    r->accounted += expected;
+    r->accounted += r->held_items + missing;
     if (r->options->repair && missing != 0) {
         quarantine_corrupt(r);
         r->lost += missing;

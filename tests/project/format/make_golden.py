@@ -28,7 +28,8 @@ from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
 HERE = Path(__file__).resolve().parent
-SMALL: dict[str, Any] = {"segment_size": 64 * 1024, "ack_window": 64, "max_members": 4}
+YEAR = 365 * 86400
+SMALL: dict[str, Any] = {"segment_size": 64 * 1024, "max_members": 4}
 
 
 def plain(path: Path) -> None:
@@ -168,6 +169,30 @@ def delayed(path: Path) -> None:
             consumer.reserve().nack(0.001)
 
 
+def held(path: Path) -> None:
+    """Create a queue with held items in detached segments, and with settled marks.
+
+    The held items are a retry whose delay has passed, an item that was in flight for long, a
+    delayed put and a delayed retry. The last two are due in about 25 years.
+    """
+    with mpqueue.Queue(path, **SMALL, keep_segments=0) as queue, queue.consumer() as consumer:
+
+        def fill(segments: int) -> None:
+            for _ in range(segments):
+                queue.put(bytes(40_000))
+                consumer.reserve().ack()
+
+        queue.put_many([b"retried", b"slow", b"settled late", b"retried later"])
+        retried, _slow, late, later = consumer.reserve_many(4)
+        later.nack(25 * YEAR)
+        fill(4)
+        queue.put(b"delayed", delay=25 * YEAR)
+        fill(4)
+        late.ack()
+        queue.put(b"in the window")
+        retried.nack(0.001)
+
+
 CASES: dict[str, Callable[[Path], None]] = {
     "plain": plain,
     "rolled": rolled,
@@ -179,6 +204,7 @@ CASES: dict[str, Callable[[Path], None]] = {
     "letters": dead_letters,
     "later": delayed,
     "restored": restored,
+    "held": held,
 }
 
 
@@ -193,6 +219,7 @@ def describe(path: Path) -> dict[str, Any]:
                     "id": record.id,
                     "headers": record.headers,
                     "attempts": record.attempts,
+                    "due_at": record.due_at,
                     "length": len(record.body),
                     "body_start": base64.b64encode(record.body[:40]).decode(),
                 }
@@ -201,7 +228,7 @@ def describe(path: Path) -> dict[str, Any]:
             "damaged": report.counts.corrupt,
             "gaps": report.counts.gaps,
             "sealed": view.meta.sealed,
-            "ack_window": view.options["ack_window"],
+            "ack_window": view.meta.window_items,
         }
 
 

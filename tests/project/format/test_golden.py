@@ -7,17 +7,20 @@ treats an unpacked image as a restored backup.
 from __future__ import annotations
 
 import base64
+import fcntl
 import json
+import os
 import struct
 import tarfile
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
-import xxhash
 
 import mpqueue
 from mpqueue import codecs
+from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
 
@@ -62,10 +65,14 @@ def test_the_reader_finds_what_was_stored(unpacked: tuple[Path, dict[str, Any]],
     with inspect(path) as view:
         records = list(view.items())
         assert not view.trusted, "an unpacked copy has another inode"
-        assert view.options["ack_window"] == expected["ack_window"]
+        assert view.meta.window_items == expected["ack_window"]
         assert view.meta.sealed == expected["sealed"]
     assert [described(r.seq, r.body, r.headers) for r in records] == wanted(expected)
     assert [record.id for record in records] == [item["id"] for item in expected["items"]]
+    assert [record.attempts for record in records] == [i["attempts"] for i in expected["items"]]
+    assert [r.due_at for r in records] == [
+        i.get("due_at", r.due_at) for i, r in zip(expected["items"], records, strict=True)
+    ]
     report = verify(path)
     assert report.counts.ready == len(records)
     assert report.counts.corrupt == expected["damaged"]
@@ -80,6 +87,8 @@ def test_the_core_drains_what_the_reader_found(
     path, expected = unpacked
     losses: list[mpqueue.Corrupt] = []
     found, names = [], []
+    due = [item for item in expected["items"] if (item.get("due_at") or 0) < time.time()]
+    delayed = len(expected["items"]) - len(due)
     with (
         mpqueue.Queue(path, create=False, raw=True) as queue,
         queue.consumer(on_loss=losses.append) as consumer,
@@ -87,21 +96,21 @@ def test_the_core_drains_what_the_reader_found(
         try:
             while (item := consumer.reserve(0)) is not None:
                 found.append(described(item.seq, bytes(item.body), item.headers))
-                names.append(item.id)
+                names.append((item.id, item.attempts - 1))
                 item.ack()
         except mpqueue.Sealed:
             assert expected["sealed"]
         stats = queue.stats()
-    assert found == wanted(expected)
-    assert names == [item["id"] for item in expected["items"]]
-    assert stats.depth == 0
+    assert found == wanted({"items": due})
+    assert names == [(item["id"], item["attempts"]) for item in due]
+    assert stats.depth == stats.scheduled_items == delayed
     assert sum(loss.lost_items for loss in losses) == expected["damaged"]
     report = verify(path)
     assert not report.corrupt
-    assert report.counts.depth == 0
+    assert report.counts.depth == delayed
 
 
-@pytest.mark.parametrize("case", ["v1/encrypted"])
+@pytest.mark.parametrize("case", ["v1/encrypted", "v2/encrypted"])
 def test_encrypted_image_is_readable_with_its_keys(
     unpacked: tuple[Path, dict[str, Any]], case: str
 ) -> None:
@@ -119,24 +128,96 @@ def test_encrypted_image_is_readable_with_its_keys(
         assert [item.value for item in consumer.drain(ack="on_read")] == [{"key": 1}, {"key": 2}]
 
 
+def state(path: Path) -> tuple[Any, ...]:
+    """Return everything that an upgrade must preserve."""
+    with inspect(path) as view:
+        counters = {name: view.counters[name] for name in layout.TOTALS_FIELDS}
+        return list(view.items()), verify(path).counts, counters, view.options, view.meta.sealed
+
+
+def versions(path: Path) -> list[int]:
+    """Return the format versions of both meta slots and both cursor slots."""
+    files = [(path / name).read_bytes() for name in ("meta", "cursor")]
+    return [
+        struct.unpack_from("<I", data, at + 8)[0] for data in files for at in (0, len(data) // 2)
+    ]
+
+
+def adopt(path: Path) -> None:
+    """Make an unpacked image look like the original queue instead of a copy."""
+    found = (path / "meta").stat()
+    here = {"inode": found.st_ino, "device": found.st_dev}
+    slots = [pack_meta_slot({**slot, **here}) for slot in intact_meta_slots(path)]
+    (path / "meta").write_bytes(b"".join(slots))
+
+
+@pytest.mark.parametrize("case", [case for case in CASES if case.startswith("v1/")])
+def test_format_1_is_upgraded_once(
+    unpacked: tuple[Path, dict[str, Any]], case: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    path, _ = unpacked
+    adopt(path)
+    before = state(path)
+    segments = {file.name for file in path.glob("segment-*")}
+    opens = []
+    for _ in range(2):
+        with mpqueue.Queue(path, create=False, raw=True) as queue:
+            stats = queue.stats()
+        opens.append((stats.epoch, stats.recoveries, stats.depth, stats.backlog_bytes))
+        assert versions(path) == [2, 2, 2, 2]
+        assert state(path) == before
+    assert opens == 2 * [(stats.epoch, 0, before[1].depth, before[1].backlog_bytes)]
+    assert {file.name for file in path.glob("segment-*")} <= segments
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+
+@pytest.mark.parametrize("written", [1, 2, 3, 4])
+@pytest.mark.parametrize("case", ["v1/plain", "v1/rolled"])
+def test_an_interrupted_upgrade_is_completed(
+    unpacked: tuple[Path, dict[str, Any]], case: str, written: int
+) -> None:
+    """An upgrade writes two meta slots, then two cursor slots, and then the control file."""
+    path, _ = unpacked
+    adopt(path)
+    before, old = state(path), contents(path)
+    mpqueue.Queue(path).close()
+    (path / "control").write_bytes(old[str(path / "control")])
+    for name, slots in (("meta", written), ("cursor", written - 2)):
+        new, data = (path / name).read_bytes(), old[str(path / name)]
+        split = len(data) // 2 * min(2, max(0, slots))
+        (path / name).write_bytes(new[:split] + data[split:])
+    assert versions(path) == [2] * written + [1] * (4 - written)
+    assert state(path) == before
+    mpqueue.Queue(path).close()
+    assert versions(path) == [2, 2, 2, 2]
+    assert state(path) == before
+
+
 @pytest.mark.parametrize("case", ["v1/plain"])
-def test_a_newer_format_is_refused_and_not_touched(
+def test_format_1_is_not_upgraded_while_it_is_in_use(
     unpacked: tuple[Path, dict[str, Any]], case: str
 ) -> None:
     path, _ = unpacked
-    data = bytearray((path / "meta").read_bytes())
-    for start in (0, layout.PAGE):
-        slot = data[start : start + layout.PAGE]
-        struct.pack_into("<I", slot, layout.META_SLOT.offset("version"), 2)
-        struct.pack_into("<Q", slot, layout.PAGE - 8, xxhash.xxh64_intdigest(slot[:-8], 0))
-        data[start : start + layout.PAGE] = slot
-    (path / "meta").write_bytes(data)
+    adopt(path)
     before = contents(path)
-    with pytest.raises(mpqueue.FormatError):
-        inspect(path)
-    with pytest.raises(mpqueue.FormatError):
-        mpqueue.Queue(path, create=False)
+    with (path / "meta").open("r+b") as meta:  # Take the file lock of a member.
+        lock = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, layout.BYTE_MEMBERS + 7, 1, 0)
+        fcntl.fcntl(meta, fcntl.F_OFD_SETLK, lock)
+        with pytest.raises(mpqueue.FormatError, match=r"older.*[Ss]top"):
+            mpqueue.Queue(path)
     assert contents(path) == before
+
+
+@pytest.mark.parametrize("case", ["v1/rolled", "v2/held"])
+def test_repair_restores_meta_from_a_segment(
+    unpacked: tuple[Path, dict[str, Any]], case: str
+) -> None:
+    path, expected = unpacked
+    (path / "meta").unlink()
+    repair = mpqueue.repair(path)
+    assert (repair.items, repair.lost_items) == (len(expected["items"]), 0)
+    assert [record.id for record in state(path)[0]] == [item["id"] for item in expected["items"]]
+    assert versions(path) == [2, 2, 2, 2]
 
 
 def test_golden_images_exist() -> None:
@@ -152,10 +233,10 @@ def test_golden_images_exist() -> None:
         "letters",
         "restored",
     )
-    assert {f"v1/{name}" for name in names} <= set(CASES)
+    assert {"v2/held", *(f"v{n}/{name}" for n in (1, 2) for name in names)} <= set(CASES)
 
 
-@pytest.mark.parametrize("case", ["v1/keyed"])
+@pytest.mark.parametrize("case", ["v1/keyed", "v2/keyed"])
 def test_deduplication_keys_are_preserved(unpacked: tuple[Path, dict[str, Any]]) -> None:
     path, expected = unpacked
     waiting = {item["seq"] for item in expected["items"]}
@@ -168,7 +249,7 @@ def test_deduplication_keys_are_preserved(unpacked: tuple[Path, dict[str, Any]])
     mpqueue.destroy(path)
 
 
-@pytest.mark.parametrize("case", ["v1/letters"])
+@pytest.mark.parametrize("case", ["v1/letters", "v2/letters"])
 def test_dead_letters_are_preserved(unpacked: tuple[Path, dict[str, Any]]) -> None:
     path, expected = unpacked
     with mpqueue.Queue(path) as queue:

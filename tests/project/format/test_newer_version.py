@@ -21,11 +21,12 @@ def _create_with_version_3(spool: Path, name: str, *, valid_checksum: bool) -> N
         queue.put(b"item")
         queue.checkpoint()
     meta, _ = read_meta(spool)
+    cursor = layout.CURSOR_SLOT.unpack((spool / "cursor").read_bytes())
     identity = layout.CONTROL.offset("identity_hash")
     hash_offset, hashed_bytes, seed = {
         "meta": (4088, 4088, 0),
         "control": (identity, identity, 0),
-        "cursor": (504, layout.cursor_slot_bytes(meta.options["ack_window"]), meta.hash_seed),
+        "cursor": (504, cursor["slot_bytes"], meta.hash_seed),
     }.get(name, (120, 120, meta.hash_seed))
     with open(spool / name, "r+b") as file:
         data = bytearray(file.read(hashed_bytes + 8))

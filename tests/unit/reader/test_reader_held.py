@@ -119,9 +119,10 @@ def test_reader_and_core_agree_after_random_holds_retries_and_rebuilds(
 @pytest.fixture
 def held(spool: Path) -> list[Record]:
     """Create a queue with two held items in each of two detached segments, and one ready item."""
-    with mpqueue.Queue(spool, **SMALL) as queue, queue.consumer() as consumer:
+    options = {**SMALL, "keep_segments": 0}  # Otherwise, timing decides which files remain.
+    with mpqueue.Queue(spool, **options) as queue, queue.consumer() as consumer:
         in_flight = []
-        for number in range(60):
+        for number in range(57):
             queue.put(b"%08d" % number + bytes(9000))
             in_flight.append(consumer.reserve(0))
             if number not in (1, 3, 26, 28):
@@ -164,8 +165,8 @@ def test_destroyed_held_items_are_lost(
     (error,) = (finding for finding in report.findings if finding.severity == "error")
     assert f"{lost} lost" in error.message
     if then == "repair":
-        repair = mpqueue.repair(spool)
-        assert (repair.items, repair.lost_items) == (len(seqs), lost)
+        for repair in (mpqueue.repair(spool, dry_run=True), mpqueue.repair(spool)):
+            assert (repair.items, repair.lost_items) == (len(seqs), lost)
         assert not verify(spool).corrupt
     assert drain(spool) == (seqs, lost)
     assert not verify(spool).corrupt
