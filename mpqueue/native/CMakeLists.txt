@@ -36,6 +36,7 @@ add_library(mpqcore STATIC
   consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
   recovery/rebuild_held.c recovery/rebuild_scan.c recovery/recover.c recovery/sweep.c
+  recovery/upgrade.c
   recovery/version.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/set_options.c
   queue/stats.c)

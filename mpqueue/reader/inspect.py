@@ -235,18 +235,13 @@ class Inspection:
                     name = f"{source.hex()}:{epoch}:{seq}"
                 due = (mark.decode(frame.state) or mark.Mark()).due
                 due = due or extension.integer(entries, layout.EXT_NOT_BEFORE)
-                attempts = self.acks.attempts(frame.seq, frame.state)
-                # Ignore the attempt count stored in a dead letter, because those attempts were made
-                # in its original queue.
-                if not attempts and layout.EXT_REASON not in entries:
-                    attempts = extension.integer(entries, layout.EXT_ATTEMPTS)
                 yield Record(
                     seq=frame.seq,
                     epoch=frame.epoch,
                     id=name,
                     enqueued_at=frame.enqueued_at / 1e9,
                     due_at=due / 1e9 if due else None,
-                    attempts=attempts,
+                    attempts=self._attempts(frame, entries),
                     headers=extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
                     body=payload[frame.ext_length :],
                     state="settled" if settled else "ready",
@@ -258,6 +253,17 @@ class Inspection:
             if segment is not None:
                 segment.close()
         self.unreadable = self._still_unsettled(unreadable)
+
+    def _attempts(self, frame: Frame, entries: Mapping[int, bytes]) -> int:
+        """Return the attempts of an item, including those made before it was moved or imported."""
+        stored = self.acks.attempts(frame.seq, frame.state)
+        # The attempts in a dead letter's extension were made in its original queue.
+        if layout.EXT_REASON in entries:
+            return stored
+        inherited = extension.integer(entries, layout.EXT_ATTEMPTS)
+        if not self.trusted and mark.decode(frame.state) is None:
+            return stored + inherited  # A cursor of format 1 lists only the item's own attempts.
+        return stored or inherited
 
     def _still_unsettled(self, frames: list[Frame]) -> int:
         """Count the items in `frames` that are still unsettled, using a new snapshot."""

@@ -17,8 +17,7 @@
 #include "log/mark.h"
 #include "ack/timer.h"
 
-/* Returns the attempts that an item had before it was moved or imported. */
-static uint16_t inherited_attempts(const struct mpq_scan_result *out)
+uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out)
 {
     const uint8_t *ext = out->segment->base + out->offset + MPQ_FRAME_HEADER;
     const size_t ext_length = out->frame.header.ext_length;
@@ -45,7 +44,7 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
         out->confirmed = (word & MPQ_ATTEMPTS_CONFIRMED) != 0;
     }
     if (out->attempts == 0 && out->frame.header.ext_length != 0) {
-        out->attempts = inherited_attempts(out);
+        out->attempts = mpq_attempts_inherited(out);
         out->confirmed |= out->attempts != 0;
     }
 }

@@ -14,6 +14,9 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return (word & ~(MPQ_ATTEMPTS_CONFIRMED | UINT16_MAX)) == 0 ? word : 0;
 }
 
+/* Returns the attempts that an item had before it was moved or imported. */
+uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out);
+
 /* Fills in out->attempts and out->confirmed for a frame that has no entry yet. */
 void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *out);
 

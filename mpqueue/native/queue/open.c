@@ -287,6 +287,11 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
     if (io->fstat(io, fd, &now) != 0 ||
         ((uint64_t)now.st_size >= sizeof head && mpq_io_read(io, fd, &head, sizeof head, 0) != 0))
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
+    else if (head.magic == MPQ_CONTROL_MAGIC && head.version == 1)
+        status = mpq_fail(error, MPQ_FORMAT,
+                          "%s: a process with an older release of mpqueue has the queue open in "
+                          "format 1; stop all such processes, then open the queue to upgrade it",
+                          queue->path);
     else if (head.magic != MPQ_CONTROL_MAGIC || head.version != MPQ_FORMAT_VERSION ||
              head.identity_hash !=
                  mpq_xxh64(&head, offsetof(struct mpq_control, identity_hash), 0) ||

@@ -76,6 +76,10 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
+/* Stores the attempts that a cursor slot of format 1 lists in durable marks. */
+mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                               struct mpq_error *error);
+
 /* Syncs the segments, meta and cursor, then installs the new control file. */
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);

@@ -275,8 +275,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
         mpq_load_identity(queue, meta);
-        status = write_cursor(r, &tail, meta->epoch, error);
+        status = mpq_rebuild_upgrade(r, found, error);
     }
+    if (status == MPQ_OK)
+        status = write_cursor(r, &tail, meta->epoch, error);
     /* Collect the deduplication keys before removing the segments that contain them. */
     if (status == MPQ_OK && queue->dedup != NULL)
         status = mpq_rebuild_dedup(r, found, error);

@@ -14,6 +14,7 @@ import io
 import json
 import lzma
 import os
+import shutil
 import signal
 import sys
 import tarfile
@@ -193,6 +194,17 @@ def held(path: Path) -> None:
         retried.nack(0.001)
 
 
+def retried(path: Path) -> None:
+    """Create a queue with an item that was tried before and after it moved to the tail."""
+    with mpqueue.Queue(path, **SMALL) as queue, queue.consumer() as consumer:
+        queue.put(b"delayed", delay=25 * YEAR)
+        queue.put(b"tried four times")
+        consumer.reserve().nack(0)
+        consumer.requeue(consumer.reserve())
+        for _ in range(2):
+            consumer.reserve().nack(0)
+
+
 CASES: dict[str, Callable[[Path], None]] = {
     "plain": plain,
     "rolled": rolled,
@@ -204,6 +216,7 @@ CASES: dict[str, Callable[[Path], None]] = {
     "letters": dead_letters,
     "later": delayed,
     "restored": restored,
+    "retried": retried,
     "held": held,
 }
 
@@ -253,7 +266,8 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as temporary:
             path = Path(temporary) / "queue"
             CASES[name](path)
-            expected = describe(path)
+            # Describe a copy, because an unpacked image cannot use its control file either.
+            expected = describe(shutil.copytree(path, path.with_name("copy")))
             pack(path, folder / f"{name}.tar.xz")
             (folder / f"{name}.json").write_text(json.dumps(expected, indent=1) + "\n")
             mpqueue.destroy(path)

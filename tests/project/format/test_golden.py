@@ -40,7 +40,12 @@ def unpacked(case: str, tmp_path: Path) -> tuple[Path, dict[str, Any]]:
             target.parent.mkdir(exist_ok=True)
             target.write_bytes(source.read())
             target.chmod(0o600)
-    return path, json.loads((FOLDER / f"{case}.json").read_text())
+    expected = json.loads((FOLDER / f"{case}.json").read_text())
+    if case in ("v1/plain", "v1/damaged", "v1/letters"):
+        # These descriptions include first attempts, which only the live control file recorded.
+        for item in expected["items"]:
+            item["attempts"] *= item["attempts"] > 1
+    return path, expected
 
 
 def described(seq: int, body: bytes, headers: dict[str, str]) -> tuple[Any, ...]:
@@ -158,6 +163,7 @@ def test_format_1_is_upgraded_once(
     path, _ = unpacked
     adopt(path)
     before = state(path)
+    recoveries = layout.CURSOR_SLOT.unpack((path / "cursor").read_bytes())["recoveries"]
     segments = {file.name for file in path.glob("segment-*")}
     opens = []
     for _ in range(2):
@@ -166,22 +172,25 @@ def test_format_1_is_upgraded_once(
         opens.append((stats.epoch, stats.recoveries, stats.depth, stats.backlog_bytes))
         assert versions(path) == [2, 2, 2, 2]
         assert state(path) == before
-    assert opens == 2 * [(stats.epoch, 0, before[1].depth, before[1].backlog_bytes)]
+    assert opens == 2 * [(stats.epoch, recoveries, before[1].depth, before[1].backlog_bytes)]
     assert {file.name for file in path.glob("segment-*")} <= segments
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
 
 @pytest.mark.parametrize("written", [1, 2, 3, 4])
-@pytest.mark.parametrize("case", ["v1/plain", "v1/rolled"])
+@pytest.mark.parametrize("case", ["v1/retried", "v1/rolled"])
 def test_an_interrupted_upgrade_is_completed(
     unpacked: tuple[Path, dict[str, Any]], case: str, written: int
 ) -> None:
-    """An upgrade writes two meta slots, then two cursor slots, and then the control file."""
+    """An upgrade writes two meta slots, the marks, two cursor slots and the control file."""
     path, _ = unpacked
     adopt(path)
     before, old = state(path), contents(path)
     mpqueue.Queue(path).close()
     (path / "control").write_bytes(old[str(path / "control")])
+    for name, data in old.items():
+        if written <= 2 and Path(name).name.startswith("segment-"):
+            Path(name).write_bytes(data)
     for name, slots in (("meta", written), ("cursor", written - 2)):
         new, data = (path / name).read_bytes(), old[str(path / name)]
         split = len(data) // 2 * min(2, max(0, slots))
@@ -203,12 +212,12 @@ def test_format_1_is_not_upgraded_while_it_is_in_use(
     with (path / "meta").open("r+b") as meta:  # Take the file lock of a member.
         lock = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, layout.BYTE_MEMBERS + 7, 1, 0)
         fcntl.fcntl(meta, fcntl.F_OFD_SETLK, lock)
-        with pytest.raises(mpqueue.FormatError, match=r"older.*[Ss]top"):
+        with pytest.raises(mpqueue.FormatError, match=r"older release.*stop all"):
             mpqueue.Queue(path)
     assert contents(path) == before
 
 
-@pytest.mark.parametrize("case", ["v1/rolled", "v2/held"])
+@pytest.mark.parametrize("case", ["v1/retried", "v2/held"])
 def test_repair_restores_meta_from_a_segment(
     unpacked: tuple[Path, dict[str, Any]], case: str
 ) -> None:
@@ -232,6 +241,7 @@ def test_golden_images_exist() -> None:
         "later",
         "letters",
         "restored",
+        "retried",
     )
     assert {"v2/held", *(f"v{n}/{name}" for n in (1, 2) for name in names)} <= set(CASES)
 
