@@ -45,9 +45,8 @@ def due_times(
         body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
         ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
         # Padding can cover discarded frames, and the last extension can be in the next chunk.
-        usable = body <= len(data)
+        usable = numpy.logical_and.accumulate(body <= len(data))
         usable[1:] &= at[1:] * 8 >= ends[:-1]
-        usable &= numpy.logical_and.accumulate(body <= len(data))
         if not usable.any():
             offset += segment.CHUNK // 2
             continue
