@@ -153,6 +153,42 @@ q.close()
     )
 
 
+def test_slow_and_failing_items_do_not_block_a_queue_on_a_full_disk(disk: Path) -> None:
+    """All items share one segment, so draining frees no block."""
+    run(
+        FILL
+        + """
+WINDOW = 32_768
+with mpqueue.Queue(args[0], segment_size=5 << 20, max_segments=4, max_members=16) as q:
+    q.put_many([b"%d" % n for n in range(2 * WINDOW + 2000)])
+acked = 0
+for boot in range(2):
+    fill()
+    os.environ["MPQ_BOOT_ID"] = f"boot {boot}"
+    with mpqueue.Queue(args[0]) as q, q.consumer() as c:
+        fill()
+        slow = c.reserve(0)
+        assert (slow.body, slow.attempts) == (b"0", boot + 1)
+        c.reserve(0).nack(delay=3600)
+        retried = c.reserve(0)
+        retried.nack(delay=0.01)
+        seqs = []
+        while len(seqs) < WINDOW + 500 or retried.seq not in seqs:
+            items = c.reserve_many(100, timeout=30)
+            assert items
+            seqs += [item.seq for item in items]
+            c.ack_many(items)
+        assert len(set(seqs)) == len(seqs)
+        acked += len(seqs)
+        c.checkpoint()
+        s = q.stats()
+        assert (s.floor, s.scheduled_items, s.lost_items) == (slow.seq, boot + 1, 0), s
+        assert len(q) == 2 * WINDOW + 2000 - acked and not s.poisoned
+""",
+        disk / "spool",
+    )
+
+
 def test_creation_on_a_full_disk_is_atomic(disk: Path) -> None:
     """With any amount of free space, creation either succeeds or can be retried cleanly."""
     run(
@@ -163,7 +199,7 @@ created = failed = 0
 for left in range(0, 1_300_000, 1 << 15):
     fill(left)
     try:
-        q = mpqueue.Queue(args[0], segment_size=65536, max_members=16, ack_window=1024)
+        q = mpqueue.Queue(args[0], segment_size=65536, max_members=16)
     except OSError as error:
         assert error.errno == errno.ENOSPC, error
         assert isinstance(error, mpqueue.NoSpace), error
@@ -172,7 +208,7 @@ for left in range(0, 1_300_000, 1 << 15):
             names = os.listdir(args[0])
             assert not [name for name in names if name.startswith((b"making", b"preparing"))]
         free()
-        q = mpqueue.Queue(args[0], segment_size=65536, max_members=16, ack_window=1024)
+        q = mpqueue.Queue(args[0], segment_size=65536, max_members=16)
     else:
         created += 1
         try:
@@ -206,7 +242,7 @@ def test_opening_on_a_full_disk_loses_nothing(
     """Opening succeeds. Only without a control file may it raise NoSpace, changing no file."""
     path = disk / "spool"
     boot, with_control = OPENS[case]
-    options = "segment_size=65536, max_members=16, ack_window=1024"
+    options = "segment_size=65536, max_members=16"
     run(
         f"""
 q = mpqueue.Queue(args[0], {options})
@@ -256,7 +292,7 @@ def test_a_full_disk_is_drained_across_reboots(disk: Path, key_window: int, left
         FILL
         + f"window, left = {key_window}, {left}"
         + """
-options = dict(segment_size=65536, max_members=16, ack_window=1024, key_window=window)
+options = dict(segment_size=65536, max_members=16, key_window=window)
 with mpqueue.Queue(args[0], **options) as q:
     for n in range(60):
         q.put(b"%d" % n * 2000, key=str(n) if window else None)

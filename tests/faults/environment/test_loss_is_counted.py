@@ -27,7 +27,7 @@ def _fill(path: Path, acked: int) -> None:
         q.flush()
         if acked:
             items = c.reserve_many(acked + 5)
-            c.ack_many(items[5:])  # Leave five unacked items at the ack floor.
+            c.ack_many(items[5:])  # Leave five unacked items at the window start.
             c.checkpoint()
 
 

@@ -215,8 +215,6 @@ def test_newer_version_in_one_file_loses_nothing(tmp_path: Path, kind: str) -> N
         ("segment_size", 1 << 40),
         ("max_segments", 1),
         ("max_segments", 1 << 30),
-        ("ack_window", 63),
-        ("ack_window", 1 << 23),
         ("max_members", 0),
         ("max_members", 1 << 20),
         ("max_item", 1 << 40),

@@ -30,7 +30,6 @@ STORED: dict[str, object] = {
     "durability": "group",
     "interval_items": 10,
     "interval": 0.25,
-    "ack_window": 128,
     "ack_linger": 0.5,
     "max_members": 16,
     "retain": 0.0,
@@ -53,7 +52,6 @@ OTHER: dict[str, object] = {
     "durability": "sync",
     "interval_items": 11,
     "interval": 0.5,
-    "ack_window": 192,
     "ack_linger": 0.25,
     "max_members": 17,
     "retain": 1.0,
@@ -126,7 +124,7 @@ def test_matching_options_are_accepted(queue_path: Path) -> None:
 
 def test_options_fixed_at_creation_cannot_be_set(queue_path: Path) -> None:
     with mpqueue.Queue(queue_path) as q:
-        for name in ("segment_size", "ack_window", "max_members", "mode"):
+        for name in ("segment_size", "max_members", "mode"):
             with pytest.raises(ValueError, match=name) as refused:
                 q.set_options(**{name: OTHER[name]})
             assert_message(refused.value, queue_path, "another queue")

@@ -25,7 +25,7 @@ COMMAND := ./fuzz -runs=$(RUNS) -seed=$$seed -max_len=481 -timeout=20 -rss_limit
            -malloc_limit_mb=256 -verbosity=0 corpus
 else
 CC := cc
-FLAGS += -fsanitize=address,undefined -DFUZZ_ALONE
+FLAGS += -fsanitize=address,undefined -DFUZZ_STANDALONE
 LINK := -fsanitize=address,undefined
 COMMAND := ./fuzz $$seed $(RUNS)
 endif

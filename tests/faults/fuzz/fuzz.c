@@ -26,6 +26,7 @@
 #define EDIT 12
 #define EDITS 40
 #define PLACES 512
+#define DELAY (60000 * MPQ_MS)
 #define STEPS 20000
 #define LARGEST (32u << 20) /* Allocating a larger file fails with ENOSPC. */
 
@@ -165,7 +166,7 @@ static void rehash_cursor(const struct memory_file *file, uint64_t at)
         return;
     struct mpq_cursor_slot *slot = (void *)(file->data + start);
     slot->hash = 0;
-    slot->hash = mpq_xxh64(slot, bytes, hash_seed());
+    slot->hash = mpq_xxh64(slot, mpq_min64(slot->slot_bytes, bytes), hash_seed());
 }
 
 /* Recomputes the checksum of the record that contains offset `at`. */
@@ -296,7 +297,8 @@ static void expect(mpq_status status, const char *what, const struct mpq_error *
     }
 }
 
-static void drain(struct mpq_consumer *consumer)
+/* If `hold` is true, leaves some items in flight and delays others, so that they get marks. */
+static void drain(struct mpq_consumer *consumer, bool hold)
 {
     struct mpq_error error;
     const struct mpq_call call = soon();
@@ -314,7 +316,11 @@ static void drain(struct mpq_consumer *consumer)
             last = item.seq;
             items++;
             mpq_segment_release(item.segment);
-            expect(mpq_ack(consumer, item.seq, item.token, &error), "ack", &error);
+            if (hold && item.seq % 4 == 1)
+                expect(mpq_nack_delayed(consumer, item.seq, item.token, true, DELAY, &error),
+                       "nack", &error);
+            else if (!hold || item.seq % 16 != 2)
+                expect(mpq_ack(consumer, item.seq, item.token, &error), "ack", &error);
         } else if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
             status = mpq_reserve_wait(consumer, &call, &error);
             expect(status, "wait", &error);
@@ -327,7 +333,7 @@ static void drain(struct mpq_consumer *consumer)
     fail("the drain does not terminate", last);
 }
 
-static void use(void)
+static void use(bool hold)
 {
     struct mpq_open_args args = {.path = MEMORY_ROOT, .io = &memory_world.io};
     struct mpq_queue *queue = NULL;
@@ -344,13 +350,13 @@ static void use(void)
     if (status == MPQ_OK) {
         const struct mpq_item_in in = {.body = "next", .length = 4};
         uint64_t seq, ticket = 0;
-        drain(consumer);
+        drain(consumer, hold);
         call = soon();
         status = mpq_put(queue, &in, &call, &seq, &ticket, &error);
         expect(status, "put", &error);
         if (status == MPQ_FLUSH)
             expect(mpq_put_flush(queue, ticket, &call, &error), "flush", &error);
-        drain(consumer);
+        drain(consumer, hold);
         call = soon();
         expect(mpq_checkpoint(consumer, &call, &error), "checkpoint", &error);
         expect(mpq_consumer_close(consumer, &error), "closing the consumer", &error);
@@ -393,7 +399,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     for (int i = 0; i < image->count; i++)
         (void)memory_put(world, image->files[i].name, image->files[i].data, image->files[i].bytes);
     if ((data[0] & 0x80) != 0)
-        use(); /* Creates a control file that later opens will trust. */
+        use((data[0] & 0x10) != 0); /* Creates a control file that later opens will trust. */
     for (size_t i = 0; i < EDITS && 1 + (i + 1) * EDIT <= size; i++)
         edit(image, data + 1 + i * EDIT);
     if ((data[0] & 0x40) != 0)
@@ -408,8 +414,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
                &error);
     }
     const unsigned long long before = items;
-    use();
-    use();
+    use(false);
+    world->clock_ns += 2 * DELAY;
+    use(false);
     inputs++;
     productive += size > EDIT && items != before;
     if (memory_leaks(world) != 0)

@@ -13,7 +13,8 @@ import tarfile
 from pathlib import Path
 
 V1 = Path(__file__).resolve().parents[2] / "project/format/v1"
-FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0)  # 0x20 repair, 0x40 reboot, 0x80 open before editing
+# 0x20 repair, 0x40 reboot, 0x80 open before editing, 0x10 leave held items in that open
+FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0, 0x90, 0xB0, 0xD0)
 EDIT = 12
 REGRESSIONS = (  # Regression inputs: the core once iterated over a loss of 2**60 items.
     "22c951d6aabac2b43b13f28105",

@@ -7,13 +7,15 @@
  * - Under `interval`, at most interval_items completed puts are missing.
  * - The second open needs no recovery.
  *
- * A retry, a dead letter or a redrive copies an item. The copy counts as the item and must have its
- * id. A crash may leave both the original and the copy, but never neither.
+ * A requeue, compaction, a dead letter or a redrive copies an item. The copy counts as the item and
+ * must have its id. A crash may leave both the original and the copy, but never neither.
  */
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
+
+#include "base/io.h"
 
 #include "check.h"
 
@@ -44,9 +46,18 @@ static void note(struct check *check, uint32_t at, enum action action, uint32_t 
     session_note(check->session, at, action, id, seq);
 }
 
+/* The check runs at a time when all of the recording's delays have ended. */
+static uint64_t later_wall_ns(mpq_io *io)
+{
+    return mpq_io_system.wall_ns(io) + 2 * LONG_DELAY_NS;
+}
+
 static struct mpq_queue *attach(struct check *check)
 {
-    struct mpq_open_args args = {.path = check->path, .create = false};
+    static struct mpq_io io;
+    io = mpq_io_system;
+    io.wall_ns = later_wall_ns;
+    struct mpq_open_args args = {.path = check->path, .create = false, .io = &io};
     struct mpq_error error;
     struct mpq_queue *queue = NULL;
     mpq_options_default(&args.options);
@@ -176,13 +187,10 @@ static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consu
     uint64_t last = 0;
     while (next(check, queue, consumer, &item)) {
         const uint32_t id = receive(check, &item, seen, dead);
-        size_t length;
-        if (mpq_extension_find(item.ext, item.ext_length, MPQ_EXT_NOT_BEFORE, &length) == NULL) {
-            if (item.seq <= last)
-                fail(check, "seq %llu delivered after %llu", (unsigned long long)item.seq,
-                     (unsigned long long)last);
-            last = item.seq;
-        }
+        if (item.seq <= last)
+            fail(check, "seq %llu delivered after %llu", (unsigned long long)item.seq,
+                 (unsigned long long)last);
+        last = item.seq;
         check->verdict->delivered++;
         mpq_segment_release(item.segment);
         note(check, position(check), ACK_ATTEMPTED, id, item.seq);

@@ -33,9 +33,14 @@ enum feature {
     FULL_DISK = 1 << 11,
     REBOOTS = 1 << 12,
     NO_CONSUMER = 1 << 13,
-    /* These copy an item under a new seq, so a crash can leave both the original and the copy. */
-    COPYING = BACKOFF | MAX_ATTEMPTS | DELAYS | RETRIES | DEAD_LETTERS,
+    SLOW_ITEMS = 1 << 14, /* Some items stay in flight while the ack window passes them. */
+    LONG_DELAYS = 1 << 15, /* Some items are delayed beyond the recording, and get compacted. */
+    /* These copy an item under a new seq, so a crash can leave both the original and the copy. Any
+     * delay can lead to compaction. */
+    COPYING = BACKOFF | MAX_ATTEMPTS | DELAYS | RETRIES | DEAD_LETTERS | LONG_DELAYS,
 };
+
+#define LONG_DELAY_NS 3600000000000ull
 
 #define BALLAST "%s.ballast" /* the file that fills the disk, next to the queue */
 
@@ -58,6 +63,8 @@ struct ledger {
     _Atomic uint32_t created; /* journal position when the queue's first open returned */
     _Atomic uint32_t finished; /* producers that are done */
     _Atomic uint32_t refused, no_space, redriven, expired, reboots;
+    _Atomic uint32_t retried, compacted;
+    _Atomic uint32_t held_acks; /* acks of items in detached segments */
     struct item items[ITEMS];
 };
 

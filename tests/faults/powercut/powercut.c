@@ -456,11 +456,13 @@ static void report(const struct world *world, double recorded, double checked)
     }
     printf("done entries=%u flushes=%u items=%u durable=%u acks=%u refused=%u points=%u again=%u "
            "pending=%u kept=%u torn=%u unpromised=%u withdrawn=%u absent=%u verified=%u fscked=%u "
-           "no_space=%u redriven=%u expired=%u reboots=%u recorded_ms=%u checked_ms=%u\n",
+           "no_space=%u redriven=%u expired=%u reboots=%u retried=%u compacted=%u held_acks=%u "
+           "recorded_ms=%u checked_ms=%u\n",
            world->ledger->ended - world->ledger->mounted, flushes, items, durable, acks,
            world->ledger->refused, f->points, f->again, f->pending, f->kept, f->torn, f->unpromised,
            f->withdrawn, f->absent, f->verified, f->fscked, world->ledger->no_space,
            world->ledger->redriven, world->ledger->expired, world->ledger->reboots,
+           world->ledger->retried, world->ledger->compacted, world->ledger->held_acks,
            (uint32_t)(recorded * 1000), (uint32_t)(checked * 1000));
 }
 

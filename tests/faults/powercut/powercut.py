@@ -53,6 +53,7 @@ OPTIONS = [
 FEATURES = [
     *OPTIONS,
     *("batches", "delays", "retries", "dead_letters", "full_disk", "reboots", "no_consumer"),
+    *("slow_items", "long_delays"),
 ]
 """In the order of `enum feature` in ledger.h."""
 
@@ -60,6 +61,9 @@ REQUIRED_COUNTERS = [
     "no_space",
     "redriven",
     "reboots",
+    "retried",
+    "compacted",
+    "held_acks",
     "pending",
     "torn",
     "unpromised",
@@ -361,7 +365,8 @@ def _summarize(total: Counter[str], args: argparse.Namespace, seconds: float) ->
         f"checked; recorded: {total['items']} items, {total['acks']} durable acks, "
         f"{total['flushes']} flushes, {total['no_space']} calls on a full disk, "
         f"{total['redriven']} redrives, {total['expired']} expired leases, "
-        f"{total['reboots']} reboots",
+        f"{total['reboots']} reboots, {total['retried']} delayed retries, "
+        f"{total['compacted']} compacted items, {total['held_acks']} acks in detached segments",
         flush=True,
     )
 

@@ -15,6 +15,9 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "shm/handle.h"
+#include "log/segment.h"
+
 #include "workload.h"
 
 #define MS 1000000ull
@@ -171,8 +174,9 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
     struct mpq_error error;
     uint8_t exts[BATCH_MAX][24] = {{0}};
     uint64_t seq = 0, repeated = 0;
-    const bool delayed = uses(worker, DELAYS) && below(worker, 5) == 0;
-    const uint64_t due = mpq_wall_ns() + below(worker, 50) * MS;
+    const bool distant = uses(worker, LONG_DELAYS) && count == 1 && below(worker, 25) == 0;
+    const bool delayed = distant || (uses(worker, DELAYS) && below(worker, 5) == 0);
+    const uint64_t due = mpq_wall_ns() + (distant ? LONG_DELAY_NS : below(worker, 50) * MS);
     for (uint32_t i = 0; i < count; i++) {
         const uint32_t length = payload_length(worker->ledger->seed, first + i);
         if (i != 0 && length > 3000)
@@ -283,13 +287,24 @@ static void reject(struct worker *worker, const struct mpq_item *item, uint32_t 
     } else if (uses(worker, RETRIES) && below(worker, 3) == 0) {
         status = mpq_requeue(worker->consumer, item->seq, item->token, &error);
     } else {
-        const uint64_t delay = uses(worker, RETRIES) && below(worker, 2) == 0
-                                   ? below(worker, 30) * MS
-                                   : mpq_backoff(worker->queue, item->attempts);
-        status = mpq_nack_delayed(worker->consumer, item->seq, item->token, item->attempts, delay,
-                                  &error);
+        uint64_t delay = mpq_backoff(worker->queue, item->attempts);
+        if (uses(worker, LONG_DELAYS) && below(worker, 6) == 0)
+            delay = LONG_DELAY_NS;
+        else if (uses(worker, RETRIES) && below(worker, 2) == 0)
+            delay = below(worker, 30) * MS;
+        status = mpq_nack_delayed(worker->consumer, item->seq, item->token, true, delay, &error);
+        atomic_fetch_add(&worker->ledger->retried, status == MPQ_OK && delay != 0);
     }
     succeeded(worker, status, &error);
+}
+
+/* Returns true if the item must stay in flight, because fewer than 150 later items were put. */
+static bool is_slow(const struct worker *worker, const struct mpq_item *item, uint32_t id)
+{
+    struct mpq_error error;
+    uint64_t end = 0;
+    return uses(worker, SLOW_ITEMS) && id % 32 == 7 &&
+           mpq_end_seq(worker->consumer, &end, &error) == MPQ_OK && end < item->seq + 150;
 }
 
 static void take(struct worker *worker)
@@ -299,12 +314,15 @@ static void take(struct worker *worker)
     uint64_t seqs[16], tokens[16];
     uint32_t taken = 0, acks = 0, bad = 0;
     const struct ledger *ledger = worker->ledger;
+    const struct mpq_control *control = worker->queue->control;
     mpq_status status =
         mpq_reserve_many_try(worker->consumer, items, 1 + (uint32_t)(mix(&worker->random) % 16), 0,
                              &taken, &error);
     if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
         const struct mpq_call call = within(2 * MS);
+        const uint64_t moved = control->moved_items;
         status = mpq_reserve_wait(worker->consumer, &call, &error);
+        atomic_fetch_add(&worker->ledger->compacted, (uint32_t)(control->moved_items - moved));
         if (status != MPQ_OK && status != MPQ_TIMEOUT)
             fail(worker, error.message, status);
         return;
@@ -319,8 +337,12 @@ static void take(struct worker *worker)
         if (ledger->durability >= MPQ_DURABILITY_GROUP)
             /* Under `group` and `sync`, an item is delivered only after it is durable. */
             lower(&item->durable, position(worker));
+        const bool detached = items[i].segment->generation < control->oldest_generation;
         mpq_segment_release(items[i].segment);
+        if (is_slow(worker, &items[i], id))
+            continue;
         const uint64_t choice = mix(&worker->random) % 100;
+        atomic_fetch_add(&worker->ledger->held_acks, detached && choice < 75);
         if (choice < 75 && uses(worker, LEASES)) {
             ack_leased(worker, &items[i], id);
         } else if (choice < 75) {
@@ -597,7 +619,7 @@ void workload_run(struct store *store, struct ledger *ledger, const char *path)
     options->durability = ledger->durability;
     if (uses(&worker, SMALL_SEGMENTS)) {
         options->segment_size = 65536;
-        options->ack_window = 64u << below(&worker, 3);
+        options->window_items = 64u << below(&worker, 3);
         options->max_members = 16;
         options->interval_items = 8;
     }
