@@ -160,7 +160,7 @@ def test_slow_and_failing_items_do_not_block_a_queue_on_a_full_disk(disk: Path) 
         + """
 WINDOW = 32_768
 with mpqueue.Queue(args[0], segment_size=5 << 20, max_segments=4, max_members=16) as q:
-    q.put_many([b"%d" % n for n in range(2 * WINDOW + 2000)])
+    q.put_many([b"%d" % n for n in range(2 * WINDOW + 2000)], atomic=False)
 acked = 0
 for boot in range(2):
     fill()
