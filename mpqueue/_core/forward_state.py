@@ -1,7 +1,7 @@
 """The `forward` file, which stores the offset of the last record that the sink confirmed.
 
 If a sink later reports an older offset, it has lost records, for example through a failover or a
-restored snapshot. The ack floor cannot serve this purpose, because it also advances over items that
+restored snapshot. The queue's acks cannot serve this purpose, because they also cover items that
 were skipped, dead-lettered or consumed by another program. The file is in the queue directory so
 that it is always copied together with the queue.
 

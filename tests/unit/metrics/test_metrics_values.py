@@ -202,9 +202,7 @@ def test_age_where_the_oldest_item_is_the_first_of_the_next_segment(
         assert metrics.read(spool).values["oldest_ready_age_seconds"] == 0
 
 
-def test_age_ignores_items_delayed_in_place(open_queue: OpenQueue, spool: Path) -> None:
-    """In a full queue a retried item is not copied, so its frame has no due time."""
-
+def test_age_ignores_delayed_retries(open_queue: OpenQueue, spool: Path) -> None:
     def ages() -> list[float]:
         shown = metrics.read(spool).values["oldest_ready_age_seconds"]
         return [q.stats().oldest_ready_age_seconds, float(str(shown))]
@@ -223,10 +221,10 @@ def test_age_ignores_items_delayed_in_place(open_queue: OpenQueue, spool: Path) 
         c.reserve().nack(3600)
         assert (q.stats().scheduled_items, q.stats().items_moved) == (1, 0)
         assert all(0 < age <= time.time() - second for age in ages())
-    assert all(age > second - began for age in ages()), "ready at once, as its consumer ended"
+    assert all(0 < age <= time.time() - second for age in ages()), "the delay outlasts the consumer"
     with q.consumer() as c:
-        assert all(age > second - began for age in ages())
-        assert c.take().body == b"first"
+        assert all(0 < age <= time.time() - second for age in ages())
+        assert c.take().body == b"x" * 5000
 
 
 # These counters are hard to trigger individually, so the test writes them directly.
