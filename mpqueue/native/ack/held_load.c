@@ -1,14 +1,16 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. A release that the consumer record has not counted is undone before any new release is
- *     counted.
- * I2. The previous consumer may have died before it synced its marks, so the next cursor write
- *     syncs every mark that is found here.
+ * I1. A release that the consumer record has not counted is undone before any new one is counted.
+ * I2. The previous consumer may have died before it synced its marks, so they are synced before
+ *     the next cursor write.
  * I3. Each held item that the record counts is either found or reported as lost. */
 #include "ack/held_load.h"
 
+#include <errno.h>
+
 #include "base/linux.h"
+#include "shm/meta.h"
 #include "log/generations.h"
 #include "log/mark.h"
 #include "log/quarantine.h"
@@ -16,6 +18,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "ack/recount.h"
 #include "ack/timer.h"
 
 static struct mpq_frame_walk walk_below_window(const struct mpq_consumer *consumer,
@@ -110,7 +113,25 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     mpq_defer_error_locked(consumer, &error);
 }
 
-mpq_status mpq_held_load(struct mpq_consumer *consumer, bool *recount, struct mpq_error *error)
+/* Syncs the delays that the previous consumer stored within the ack window. They must become
+ * durable together with its acks, and the scan may reach them only after the next cursor write. */
+static void sync_window_delays(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const struct mpq_control *control = queue->control;
+    const uint64_t start = consumer->record.window_position;
+    const uint64_t read = mpq_min64(mpq_load(control->read_position), mpq_tail_position(control));
+    const uint64_t end = mpq_min64(read, mpq_load(control->delayed_end));
+    uint64_t generation = mpq_max64(MPQ_POSITION_GEN(start), mpq_load(control->oldest_generation));
+    for (; start < end && generation <= MPQ_POSITION_GEN(end); generation++) {
+        struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
+        if (segment != NULL && queue->io->msync(queue->io, segment->base, segment->bytes) != 0)
+            mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
+        mpq_segment_release(segment);
+    }
+}
+
+mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -118,6 +139,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, bool *recount, struct mp
     const uint64_t expected = record->held_items;
     const bool read_marks = expected != 0 || consumer->slot_releases[0] != record->releases ||
                             consumer->slot_releases[1] != record->releases;
+    sync_window_delays(consumer);
     if (!read_marks && mpq_load(queue->control->held_segments) == 0)
         return MPQ_OK;
     struct mpq_generations found;
@@ -145,6 +167,10 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, bool *recount, struct mp
     consumer->held.emptied = consumer->held.unfreed;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
-    *recount |= record->held_items != expected;
+    else /* Corruption has revived any additional items. */
+        record->totals.settled_items -=
+            mpq_min64(record->held_items - expected, record->totals.settled_items);
+    if (record->held_items != expected)
+        mpq_recount_bytes(consumer);
     return MPQ_OK;
 }

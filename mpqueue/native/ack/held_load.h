@@ -5,8 +5,8 @@
 #include "include/mpq.h"
 
 /* Creates an entry for every held item. If some are missing, saves the loss for the first reserve
- * to report. Sets *recount if the totals must be recomputed. The caller holds consumer->mutex, has
- * armed a SIGBUS guard and has read the cursor file. */
-mpq_status mpq_held_load(struct mpq_consumer *consumer, bool *recount, struct mpq_error *error);
+ * to report. The caller holds consumer->mutex, has armed a SIGBUS guard and has read the cursor
+ * file. */
+mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

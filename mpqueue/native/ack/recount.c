@@ -10,7 +10,7 @@
 #include "ack/ack.h"
 #include "ack/inflight.h"
 
-void mpq_recount(struct mpq_consumer *consumer)
+static void recount(struct mpq_consumer *consumer, bool bytes_only)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
@@ -39,8 +39,19 @@ void mpq_recount(struct mpq_consumer *consumer)
         }
         mpq_segment_release(segment);
     }
-    record->totals.settled_items = tail.items - mpq_min64(items, tail.items);
+    if (!bytes_only)
+        record->totals.settled_items = tail.items - mpq_min64(items, tail.items);
     record->totals.settled_bytes = tail.bytes - mpq_min64(bytes, tail.bytes);
     consumer->record_changed = true;
     mpq_settle_commit(consumer);
+}
+
+void mpq_recount(struct mpq_consumer *consumer)
+{
+    recount(consumer, false);
+}
+
+void mpq_recount_bytes(struct mpq_consumer *consumer)
+{
+    recount(consumer, true);
 }

@@ -8,4 +8,8 @@
  * window start and the tail, and subtracts them from the totals that producers have claimed. */
 void mpq_recount(struct mpq_consumer *consumer);
 
+/* Recomputes only the total of settled bytes. Items in corrupt data ahead of the scan then remain
+ * unsettled until their loss is reported. */
+void mpq_recount_bytes(struct mpq_consumer *consumer);
+
 #endif

@@ -74,7 +74,7 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     mpq_store(control->blocked_on_claim, 0);
     status = mpq_cursor_attach(consumer, error);
     if (status == MPQ_OK)
-        status = mpq_held_load(consumer, &recount, error);
+        status = mpq_held_load(consumer, error);
     if (status == MPQ_OK && recount)
         mpq_recount(consumer);
     mpq_store(control->read_seq, consumer->read_seq);
