@@ -4,10 +4,10 @@
 #   make check      run each briefly; test_instruments.py has the arguments for full runs
 BUILD ?= ../../../build/crash
 include ../../support/core.mk
-POWER := power power_corrupt power_dead_letters power_requeue shadow
+POWER := power power_consumer power_corrupt power_dead_letters shadow
 BITROT := bitrot bitrot_fixture bitrot_check bitrot_dedup memory
-STEPS := steps steps_child steps_prepare steps_dead_letters steps_delay trail tracer copied
-IO_ERRORS := io_errors io_errors_steps io_errors_dead_letters faulty memory
+STEPS := steps steps_child steps_prepare steps_dead_letters steps_held trail tracer copied
+IO_ERRORS := io_errors io_errors_steps io_errors_dead_letters io_errors_held faulty memory
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
 .PHONY: all check clean

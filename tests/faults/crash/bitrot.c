@@ -7,12 +7,15 @@
  * A larger STRIDE samples fewer cases. Below 1000, every bit of the main queue's headers and small
  * frames is still flipped. `every` also covers all padding and free space. `all` continues after a
  * violation. PART is a file name, or "files" for the file faults. HOW is the sum of 1 (new boot
- * id), 2 (repair first), 4 (max_attempts=2) and 8 (deduplication keys).
+ * id), 2 (repair first), 4 (max_attempts=2), 8 (deduplication keys) and 16 (detached segments).
  *
  * The "store" is the fixture built by bitrot_fixture.c. It has several segments, batches, gaps, an
  * oversized item, out-of-order acks, redeliveries and dead letters. After a bit flip it is opened,
  * drained, used for one more item and reopened. This happens both under the same boot id, which
  * trusts the control file, and under a new one, which rebuilds it.
+ *
+ * A second store has deduplication keys. A third has held items in detached segments, and each of
+ * its marks is also destroyed entirely. PART "held" selects that store.
  *
  * - The open succeeds, and at most one item is missing from both queues together.
  * - The loss is counted exactly and reported by one MPQ_CORRUPT.
@@ -186,7 +189,7 @@ static uint32_t side_regions(struct store *store, enum side side, struct region 
     const char *const *names = &file_names[side == QUEUE ? 0 : DEAD_LETTER_FILES];
     const struct memory_file *control = memory_find(world, names[CONTROL]);
     const struct mpq_control *head = (const void *)control->base;
-    const uint64_t cursor_bytes = MPQ_CURSOR_SLOT_BYTES(head->ack_window);
+    const uint64_t cursor_bytes = MPQ_CURSOR_SLOT_BYTES(head->window_items);
     for (uint64_t slot = 0; slot < 2; slot++) {
         const uint64_t meta = slot * MPQ_PAGE, cursor = slot * cursor_bytes;
         n = add(regions, n, names[META], meta, meta + 520, dense);
@@ -231,6 +234,27 @@ static uint32_t key_regions(struct store *store, struct region *regions, unsigne
     return add(regions, n, "control", slots, used, dense);
 }
 
+static uint32_t held_regions(struct store *store, struct region *regions, unsigned stride)
+{
+    const unsigned dense = DENSE(stride);
+    const char *first = "segment-000000000001";
+    const uint64_t record = offsetof(struct mpq_control, consumer_record);
+    const uint64_t detached = offsetof(struct mpq_control, held_segments);
+    const uint64_t oldest = offsetof(struct mpq_control, oldest_generation);
+    uint32_t n = add(regions, 0, first, MPQ_SEGMENT_FIRST, store->offsets[7] + 64, dense);
+    n = add(regions, n, first, 0, MPQ_SEGMENT_FIRST, stride * 64);
+    n = add(regions, n, first, MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_A + 128, stride);
+    n = add(regions, n, "segment-000000000003", MPQ_SEGMENT_FIRST, MPQ_SEGMENT_FIRST + 64, dense);
+    for (uint64_t slot = 0; slot < 2; slot++) {
+        const uint64_t at = slot * MPQ_CURSOR_SLOT_BYTES(64);
+        n = add(regions, n, "cursor", at, at + MPQ_CURSOR_HEADER, dense * 64);
+    }
+    n = add(regions, n, "control", detached, detached + 8, dense);
+    n = add(regions, n, "control", oldest, oldest + 8, dense);
+    return add(regions, n, "control", record, record + 2 * sizeof(struct mpq_consumer_record),
+               dense * 4);
+}
+
 static uint32_t whole_files(struct store *store, struct region *regions)
 {
     uint32_t n = 0;
@@ -252,18 +276,39 @@ static void flip(struct store *store, const char *file, uint64_t offset, unsigne
     now = (struct where){.file = file, .offset = offset, .bit = bit, .file_fault = -1, .how = how};
     now.hit[side] = true;
     now.redelivers[side] = name_starts_with(file, "cursor") || name_starts_with(file, "control");
-    hit->data[offset] ^= (uint8_t)(1u << bit);
+    hit->data[offset] ^= bit == WHOLE_BYTE ? hit->data[offset] : (uint8_t)(1u << bit);
     hit->dirty = true;
     probe(store);
+}
+
+static unsigned how_of(const struct store *store)
+{
+    return (store->keyed ? KEYED : 0) | (store->held ? HELD : 0);
+}
+
+/* Returns whether PART selects the named file, or the file faults, in this store. */
+static bool is_selected(const struct store *store, const char *name)
+{
+    return part == NULL || strcmp(part, store->held ? "held" : name) == 0;
+}
+
+/* Zeroes the state code of each frame in the first segment, which no check bits can correct. */
+static void destroy_marks(struct store *store)
+{
+    for (uint32_t id = 0; store->sides[QUEUE].items[id].generation == 1; id++)
+        for (unsigned how = 0; how < HOWS; how++)
+            flip(store, "segment-000000000001", store->offsets[id], WHOLE_BYTE, HELD | how);
 }
 
 static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
 {
     static struct region regions[160];
-    const unsigned how = store->keyed ? KEYED : 0;
+    const unsigned how = how_of(store);
     uint32_t count;
     if (every && !store->keyed) {
         count = whole_files(store, regions);
+    } else if (store->held) {
+        count = held_regions(store, regions, stride);
     } else if (store->keyed) {
         count = key_regions(store, regions, stride);
     } else {
@@ -273,7 +318,7 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
     uint64_t done = 0, index = 0;
     for (uint32_t r = 0; r < count; r++) {
         const struct region *region = &regions[r];
-        if (part != NULL && strcmp(part, region->file) != 0)
+        if (!is_selected(store, region->file))
             continue;
         for (uint64_t at = region->from * 8 + run_seed % region->stride; at < region->to * 8;
              at += region->stride) {
@@ -305,12 +350,13 @@ static uint64_t flips(struct store *store, unsigned stride, unsigned worker)
 #define PAIRS (NAMES * NAMES)
 #define FILE_FAULTS (SECTOR_FAULTS + 2 * PAIRS + 3 * NAMES)
 
-static struct store *store_new(bool keyed)
+static struct store *store_new(unsigned how)
 {
     struct store *store = calloc(1, sizeof *store);
     if (store == NULL)
         exit(2);
-    store->keyed = keyed;
+    store->keyed = (how & KEYED) != 0;
+    store->held = (how & HELD) != 0;
     build_store(store);
     return store;
 }
@@ -322,7 +368,7 @@ static struct store *foreign(bool keyed)
     if (others[keyed] == NULL) {
         const uint64_t mine = run_seed;
         run_seed = mine + 1000003;
-        others[keyed] = store_new(keyed);
+        others[keyed] = store_new(keyed ? KEYED : 0);
         run_seed = mine;
     }
     return others[keyed];
@@ -433,9 +479,9 @@ static bool file_fault(struct store *store, int number, unsigned how)
 
 static uint64_t file_faults(struct store *store, unsigned stride, unsigned worker)
 {
-    const unsigned first = store->keyed ? KEYED : 0;
+    const unsigned first = how_of(store);
     uint64_t done = 0;
-    const int end = part == NULL || strcmp(part, "files") == 0 ? FILE_FAULTS : 0;
+    const int end = is_selected(store, "files") ? FILE_FAULTS : 0;
     for (int i = 0; i < end; i++) {
         if ((unsigned)i % WORKERS != worker || is_of_keys(i) != store->keyed ||
             (i < SECTOR_FAULTS && stride > 8 && (unsigned)(i / KINDS) % (stride / 8) != 0))
@@ -459,7 +505,7 @@ static int replay(int argc, char **argv)
         return 2;
     run_seed = strtoull(argv[2], NULL, 10);
     const unsigned how = (unsigned)atoi(argv[3]);
-    struct store *store = store_new((how & KEYED) != 0);
+    struct store *store = store_new(how);
     if (strcmp(argv[4], "files") == 0)
         return file_fault(store, atoi(argv[5]), how) ? 0 : 2;
     if (argc < 7)
@@ -472,8 +518,10 @@ static unsigned stride;
 
 static int work(unsigned worker, struct counters *counters)
 {
-    for (int keyed = 0; keyed < 2; keyed++) {
-        struct store *store = store_new(keyed != 0);
+    for (unsigned how = 0; how <= HELD; how += KEYED) {
+        struct store *store = store_new(how);
+        if (store->held && worker == 0 && is_selected(store, "held"))
+            destroy_marks(store);
         counters->sum[0] += flips(store, stride, worker);
         counters->sum[1] += file_faults(store, stride, worker);
         memory_end(&store->world);

@@ -21,6 +21,8 @@ struct expected {
 struct store {
     struct memory world;
     bool keyed; /* Every item has a deduplication key within the window. */
+    bool held; /* The store has detached segments and every kind of mark. */
+    uint64_t offsets[ITEMS]; /* each item's offset in its segment */
     uint32_t lengths[ITEMS];
     uint32_t count;
     struct contents {
@@ -35,6 +37,9 @@ struct store {
 #define HOWS 4u /* combinations of the two flags above */
 #define MOVES 4u /* Set max_attempts to 2, so that some items are dead-lettered. */
 #define KEYED 8u /* Use the store with deduplication keys. */
+#define HELD 16u /* Use the store with detached segments. */
+#define HOUR_NS (3600000 * MPQ_MS)
+#define WHOLE_BYTE 8u /* a bit number that stands for zeroing the byte */
 #define KEY_WINDOW ITEMS
 
 struct where { /* the injected corruption and its allowed effects */
@@ -42,7 +47,7 @@ struct where { /* the injected corruption and its allowed effects */
     uint64_t offset;
     unsigned bit;
     int file_fault; /* the fault applied to the file, or -1 if a single bit is flipped */
-    unsigned how; /* bit mask of OTHER_BOOT, REPAIRED, MOVES and KEYED */
+    unsigned how; /* bit mask of OTHER_BOOT, REPAIRED, MOVES, KEYED and HELD */
     bool hit[SIDES];
     bool last_batch_untraceable; /* Both its segment and the control file are gone. */
     bool refused; /* One of the queues failed to open. */
@@ -68,7 +73,7 @@ mpq_status put_all(struct mpq_queue *queue, const struct mpq_item_in *in, uint32
  * number. */
 mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t count,
                      uint32_t first_key, uint64_t *seq, struct mpq_error *error);
-/* Builds the store from store->keyed and run_seed. */
+/* Builds the store from store->keyed, store->held and run_seed. */
 void build_store(struct store *store);
 
 /* bitrot_dedup.c: Repeats every key. Only keys lost to the corruption may be accepted, once each.

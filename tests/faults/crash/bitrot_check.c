@@ -283,6 +283,7 @@ void check_store(struct store *store)
     uint64_t reported = 0;
     snprintf(store->world.boot_id, sizeof store->world.boot_id, "boot-%s",
              (now.how & OTHER_BOOT) != 0 ? "b" : "a");
+    store->world.clock_ns += store->held ? 2 * HOUR_NS : 0; /* The delayed items become due. */
     if ((now.how & REPAIRED) != 0 && !repaired(store, &reported))
         return;
     const bool all = now.file_fault >= 0 || (now.how & (REPAIRED | MOVES)) != 0;

@@ -10,6 +10,10 @@
 
 #include "bitrot.h"
 
+#define LENGTH_MAX 60000
+
+static uint64_t tokens[ITEMS]; /* of each item's latest delivery */
+
 static void fill(uint32_t item, uint8_t *body, uint32_t length)
 {
     memcpy(body, &item, 4);
@@ -19,13 +23,11 @@ static void fill(uint32_t item, uint8_t *body, uint32_t length)
 
 bool body_matches(uint32_t item, const uint8_t *body, uint32_t length)
 {
-    static uint8_t *right[ITEMS]; /* cached, because an item's length never changes */
-    if (right[item] == NULL) {
-        right[item] = malloc(length);
-        if (right[item] == NULL)
-            exit(2);
-        fill(item, right[item], length);
-    }
+    static uint8_t right[ITEMS][LENGTH_MAX]; /* cached, because a shorter body is a prefix */
+    static bool filled[ITEMS];
+    if (!filled[item])
+        fill(item, right[item], LENGTH_MAX);
+    filled[item] = true;
     return memcmp(body, right[item], length) == 0;
 }
 
@@ -46,7 +48,7 @@ struct mpq_queue *attach(struct store *store, enum side side, mpq_status *status
     args.options.segment_size = 65536;
     args.options.max_segments = 16;
     args.options.keep_segments = 0;
-    args.options.ack_window = 64;
+    args.options.window_items = 64;
     args.options.max_members = 2;
     args.options.key_window = store->keyed ? KEY_WINDOW : 0;
     *status = mpq_open(&args, &no_wait, &queue, error);
@@ -94,27 +96,50 @@ mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uint32_t c
     return status == MPQ_FLUSH ? mpq_put_flush(queue, ticket, &no_wait, error) : status;
 }
 
-static void put(struct store *store, struct mpq_queue *queue, uint32_t count, uint32_t length)
+/* Puts a batch. `ext` is NULL, or 16 bytes with the due time of the items. */
+static void put_with(struct store *store, struct mpq_queue *queue, uint32_t count, uint32_t length,
+                     const uint8_t *ext)
 {
-    static uint8_t bodies[4][60000];
+    static uint8_t bodies[4][LENGTH_MAX];
     struct mpq_item_in in[4] = {{0}};
     struct mpq_error error;
     uint64_t seq;
     for (uint32_t i = 0; i < count; i++) {
         fill(store->count + i, bodies[i], length);
-        in[i] = (struct mpq_item_in){.body = bodies[i], .length = length};
+        in[i] = (struct mpq_item_in){.body = bodies[i],
+                                     .length = length,
+                                     .ext = ext,
+                                     .ext_length = ext != NULL ? 16 : 0,
+                                     .delayed = ext != NULL};
     }
     must(store->keyed ? put_keyed(queue, in, count, store->count, &seq, &error)
                       : put_all(queue, in, count, &seq, &error),
          &error);
     struct contents *contents = &store->sides[QUEUE];
-    const uint64_t generation = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
+    const uint64_t tail = mpq_tail_position(queue->control), generation = MPQ_POSITION_GEN(tail);
     for (uint32_t i = 0; i < count; i++) {
+        store->offsets[store->count] =
+            MPQ_POSITION_OFF(tail) - (count - i) * MPQ_FRAME_EXTENT(in[i].ext_length, length);
         store->lengths[store->count] = length;
         contents->items[store->count++] = (struct expected){
             seq + i, generation, mpq_xxh64(in[i].ext, in[i].ext_length, 0), false};
     }
     contents->last_seq = seq + count - 1;
+}
+
+static void put(struct store *store, struct mpq_queue *queue, uint32_t count, uint32_t length)
+{
+    put_with(store, queue, count, length, NULL);
+}
+
+static void put_delayed(struct store *store, struct mpq_queue *queue)
+{
+    const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, 8};
+    const uint64_t due = queue->io->wall_ns(queue->io) + HOUR_NS;
+    uint8_t ext[16] = {0};
+    memcpy(ext, head, sizeof head);
+    memcpy(ext + sizeof head, &due, sizeof due);
+    put_with(store, queue, 1, 20, ext);
 }
 
 /* Puts an item from unreadable memory, which turns its claim into a gap. */
@@ -134,7 +159,8 @@ static void put_gap(struct store *store, enum side side, struct mpq_queue *queue
     store->sides[side].gaps++;
 }
 
-/* Reserves one item per character of `pattern`: a = ack, n = nack, d = dead-letter. */
+/* Reserves one item per character of `pattern`: a = ack, n = nack, d = dead-letter, r = retry after
+ * an hour, s = leave in flight. */
 static void consume(struct store *store, struct mpq_consumer *consumer, const char *pattern)
 {
     struct mpq_error error;
@@ -149,9 +175,13 @@ static void consume(struct store *store, struct mpq_consumer *consumer, const ch
             must(mpq_ack(consumer, items[i].seq, items[i].token, &error), &error);
         else if (pattern[i] == 'd')
             must(mpq_dead_letter(consumer, items[i].seq, items[i].token, "bad", 3, &error), &error);
-        else
+        else if (pattern[i] == 'r')
+            must(mpq_nack_delayed(consumer, items[i].seq, items[i].token, true, HOUR_NS, &error),
+                 &error);
+        else if (pattern[i] == 'n')
             must(mpq_nack(consumer, items[i].seq, items[i].token, &error), &error);
-        store->sides[QUEUE].items[id].acked = pattern[i] != 'n';
+        store->sides[QUEUE].items[id].acked = pattern[i] == 'a' || pattern[i] == 'd';
+        tokens[id] = items[i].token;
     }
 }
 
@@ -191,23 +221,14 @@ static void close_queue(struct mpq_queue *queue, struct mpq_consumer *consumer)
     mpq_free(queue);
 }
 
-/* The ack floor leaves the first segment between two cursor writes, so the older cursor slot still
- * needs that segment. */
-void build_store(struct store *store)
+/* The window start leaves the first segment between two cursor writes, so the older cursor slot
+ * still needs that segment. */
+static void fill_plain(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
-    struct memory *world = &store->world;
     struct mpq_error error;
-    struct mpq_consumer *consumer, *reader;
-    mpq_status status;
-    store->count = 0;
-    memset(store->sides, 0, sizeof store->sides);
-    memory_start(world, run_seed);
-    struct mpq_queue *queue = attach(store, QUEUE, &status, &error);
-    must(status, &error);
     for (uint32_t i = 0; i < 11; i++)
         put(store, queue, 1, 4000 + i);
     put(store, queue, 1, 4900); /* nearly fills the segment */
-    must(mpq_consumer_open(queue, &no_wait, &consumer, &error), &error);
     consume(store, consumer, "aaaa");
     must(mpq_consumer_sync(consumer, &error), &error);
     consume(store, consumer, "aaaaaaaa");
@@ -222,6 +243,50 @@ void build_store(struct store *store)
         put(store, queue, 1, 33 + 7 * i);
     consume(store, consumer, "aanandnndddna");
     consume(store, consumer, "nn");
+}
+
+static void ack_slow(struct store *store, struct mpq_consumer *consumer, uint32_t id)
+{
+    struct mpq_error error;
+    must(mpq_ack(consumer, store->sides[QUEUE].items[id].seq, tokens[id], &error), &error);
+    store->sides[QUEUE].items[id].acked = true;
+}
+
+/* Segment 1 is detached and has every kind of mark. Segments 2 and 4 are freed. The only held item
+ * of segment 3 is settled between two cursor writes, so the older slot still needs that segment. */
+static void fill_held(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
+{
+    struct mpq_error error;
+    put(store, queue, 4, 12);
+    put_delayed(store, queue);
+    put(store, queue, 2, 12);
+    consume(store, consumer, "sarsdd");
+    uint32_t last_held = 0;
+    for (int generation = 1; generation <= 5; generation++) {
+        last_held = generation == 3 ? store->count : last_held;
+        put(store, queue, 1, 40000);
+        consume(store, consumer, generation == 3 ? "s" : "a");
+    }
+    ack_slow(store, consumer, 3);
+    must(mpq_checkpoint(consumer, &no_wait, &error), &error);
+    if (mpq_load(queue->control->held_segments) != 2)
+        exit(2);
+    ack_slow(store, consumer, last_held);
+}
+
+void build_store(struct store *store)
+{
+    struct memory *world = &store->world;
+    struct mpq_error error;
+    struct mpq_consumer *consumer, *reader;
+    mpq_status status;
+    store->count = 0;
+    memset(store->sides, 0, sizeof store->sides);
+    memory_start(world, run_seed);
+    struct mpq_queue *queue = attach(store, QUEUE, &status, &error);
+    must(status, &error);
+    must(mpq_consumer_open(queue, &no_wait, &consumer, &error), &error);
+    (store->held ? fill_held : fill_plain)(store, queue, consumer);
     must(mpq_consumer_sync(consumer, &error), &error);
     mpq_reclaim(consumer);
     struct mpq_queue *dead_letters = note_dead_letters(store, &reader);

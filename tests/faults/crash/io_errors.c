@@ -6,9 +6,10 @@
  * `all` tests every durability policy instead of only `group`. KIND selects one kind of call, and
  * `on` continues after a violation. The second form replays one run.
  *
- * Script 0 covers the life cycle of a queue, and script 1 dead-letters and redrives items. Each
- * runs in memory under AddressSanitizer. The Nth call fails once or from then on, and the fault is
- * removed before the final checks.
+ * Script 0 covers the life cycle of a queue, and script 1 dead-letters and redrives items. Script 2
+ * holds items, and detaches, compacts and frees their segments. Each script runs in memory under
+ * AddressSanitizer. The Nth call fails once or from then on, and the fault is removed before the
+ * final checks.
  *
  * - The operation returns a documented error or recovers internally. A failed writeback of
  *   published data is always reported.
@@ -177,7 +178,45 @@ static const struct step dead_letters[] = {
     {"close", close_a},           {NULL, NULL},
 };
 
-static const struct step *const scripts[] = {life, dead_letters};
+static const struct step held[] = {
+    {"create", open_a},
+    {"consumer", consume},
+    {"put", put_a},
+    {"keep", keep_one},
+    {"fill the window", put_window},
+    {"hold", ack_ready},
+    {"put delayed", put_delayed},
+    {"put a segment", put_segment},
+    {"put a segment", put_segment},
+    {"retry later", delay_one},
+    {"put delayed", put_delayed},
+    {"put a segment", put_segment},
+    {"put a segment", put_segment},
+    {"put delayed", put_delayed},
+    {"put a segment", put_segment},
+    {"put a segment", put_segment},
+    {"read ahead", ack_ready},
+    {"detach", checkpoint},
+    {"put a segment", put_segment},
+    {"put a segment", put_segment},
+    {"compact", compact},
+    {"free in the middle", checkpoint},
+    {"close consumer", close_consumer},
+    {"close", close_a},
+    {"reopen", open_a},
+    {"load", consume},
+    {"keep", keep_one},
+    {"settle", ack_rest},
+    {"close consumer", close_consumer},
+    {"close", close_a},
+    {"reboot", reboot},
+    {"rebuild", open_a},
+    {"close", close_a},
+    {"repair", repair},
+    {NULL, NULL},
+};
+
+static const struct step *const scripts[] = {life, dead_letters, held};
 #define SCRIPTS (sizeof scripts / sizeof *scripts)
 
 /* ---- Failed opens */
@@ -306,6 +345,7 @@ static void check_recovery(struct run *run)
     struct mpq_error error;
     run->f->at = 0;
     run->step = "afterwards";
+    run->f->world.clock_ns += 2 * DELAY_NS;
     if (is_poisoned(run->a))
         check_poisoned(run);
     (void)close_consumer(run, &error);

@@ -7,6 +7,8 @@
 #include "faulty.h"
 
 #define ITEMS 256
+#define DELAY_NS (3600000 * MPQ_MS)
+#define LENGTH_MAX 30000
 
 enum fate { ABSENT, UNKNOWN, KEPT };
 
@@ -24,6 +26,8 @@ struct run {
     uint32_t out_count;
     bool poisoned, over, cut;
     const char *step;
+    uint32_t length; /* of the next put, or 0 for the default */
+    uint64_t due; /* of the next put, in ns since 1970, or 0 */
 };
 
 static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
@@ -70,5 +74,8 @@ mpq_status repair_dry(struct run *run, struct mpq_error *error);
 
 /* io_errors_dead_letters.c */
 step_call dead_letter, redrive_all;
+
+/* io_errors_held.c */
+step_call put_delayed, put_segment, put_window, keep_one, delay_one, ack_ready, compact;
 
 #endif

@@ -17,7 +17,7 @@ mpq_status attach(struct run *run, struct mpq_queue **queue, struct mpq_error *e
     args.options.segment_size = 65536;
     args.options.max_segments = 8;
     args.options.keep_segments = 1;
-    args.options.ack_window = 64;
+    args.options.window_items = 64;
     args.options.max_members = 2;
     args.options.interval_items = 5;
     args.options.durability = run->policy;
@@ -71,20 +71,28 @@ static mpq_status put_keyed(struct mpq_queue *queue, struct mpq_item_in *in, uin
 mpq_status put(struct run *run, struct mpq_queue *queue, uint32_t count, bool large,
                struct mpq_error *error)
 {
-    static uint8_t bodies[4][9000];
+    static uint8_t bodies[4][LENGTH_MAX];
     struct mpq_item_in in[4];
     uint64_t seq, ticket = 0;
     const uint32_t first = run->next;
+    const uint32_t delay[4] = {MPQ_EXT_NOT_BEFORE | 8u << 16, (uint32_t)run->due,
+                               (uint32_t)(run->due >> 32)};
     run->next += count;
     if (run->next > ITEMS)
         failed("out of ids", "", 0, 0);
     for (uint32_t i = 0; i < count; i++) {
         in[i] =
             (struct mpq_item_in){.body = bodies[i], .length = large ? 9000 : 20 + (first + i) % 50};
+        in[i].length = run->length != 0 ? run->length : in[i].length;
         fill(first + i, bodies[i], in[i].length);
+        if (run->due != 0) {
+            in[i].ext = delay;
+            in[i].ext_length = sizeof delay;
+            in[i].delayed = true;
+        }
     }
     const uint64_t fired = run->f->fired;
-    mpq_status status = has_keys(run)
+    mpq_status status = has_keys(run) && run->due == 0
                             ? put_keyed(queue, in, count, first, &ticket, error)
                             : mpq_put_batch(queue, in, count, &no_timeout, &seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
@@ -178,8 +186,8 @@ mpq_status consume(struct run *run, struct mpq_error *error)
 void check_item(struct run *run, const struct mpq_item *item)
 {
     uint32_t id = ITEMS;
-    uint8_t want[9000];
-    if (item->length >= 20 && item->length <= 9000)
+    uint8_t want[LENGTH_MAX];
+    if (item->length >= 20 && item->length <= LENGTH_MAX)
         memcpy(&id, item->body, 4);
     if (id >= run->next || run->put[id] == ABSENT)
         failed("delivered an item that was never accepted", "", id, item->seq);
@@ -258,14 +266,13 @@ mpq_status requeue(struct run *run, struct mpq_error *error)
     return status;
 }
 
-/* If the item cannot be copied to the tail, the nack delays it in place instead of failing. */
 mpq_status retry(struct run *run, struct mpq_error *error)
 {
     if (run->out_count < 4)
         return MPQ_OK;
     const struct mpq_item *item = &run->out[3];
-    about_to_move(run, item);
-    const mpq_status status = mpq_nack_delayed(run->consumer, item->seq, item->token, 1, 1, error);
+    const mpq_status status =
+        mpq_nack_delayed(run->consumer, item->seq, item->token, true, 1, error);
     if (status == MPQ_OK)
         forget_item(run, 3);
     return status;

@@ -11,8 +11,9 @@
  * - A durable ack is never undone. No item is duplicated, altered or invented.
  * - A key repeated within key_window returns the original sequence number, also after the crash.
  *   Half of the runs use deduplication keys.
- * - Dead letters (power_dead_letters.c) and requeued items (power_requeue.c) survive. Each feature
- * is used in an eighth of the runs.
+ * - Dead letters (power_dead_letters.c) survive. They are used in an eighth of the runs.
+ * - Held, requeued and compacted items survive, also if consumers were killed (power_consumer.c).
+ * - A durable delay is kept. The depth and the number of delayed items are exact.
  * - Batches are atomic, nothing is counted as lost, and sequence numbers are not reused.
  * - Corruption is distinguished from torn writes (power_corrupt.c).
  * - A second open needs no recovery.
@@ -44,7 +45,22 @@ static const struct mpq_call no_wait = {0, NULL, NULL};
 static char base[200];
 static int verbose, images; /* images: crash states per seed */
 static uint64_t first_seed, seeds;
-enum { STATES, DEAD_LETTERS, IN_BOTH, RECUTS, UNDECIDED, FLIPPED, DISCARDED, DISTINCT, FULL_DISKS };
+enum {
+    STATES,
+    DEAD_LETTERS,
+    IN_BOTH,
+    RECUTS,
+    UNDECIDED,
+    FLIPPED,
+    DISCARDED,
+    DISTINCT,
+    FULL_DISKS,
+    HELD,
+    DETACHED,
+    DELAYED,
+    COMPACTIONS,
+    KILLS
+};
 static struct counters counted;
 
 void fail(const struct run *run, int state, const char *what, uint64_t a, uint64_t b)
@@ -114,8 +130,8 @@ int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t len
 
 /* ---- The workload before the crash */
 
-static struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options, int create,
-                                mpq_status *status, struct mpq_error *error)
+struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options, int create,
+                         mpq_status *status, struct mpq_error *error)
 {
     struct mpq_open_args args = {.path = world->root, .create = create, .io = &world->io};
     struct mpq_queue *queue = NULL;
@@ -130,19 +146,11 @@ static void begin(struct run *run)
 {
     struct mpq_error error;
     mpq_status status;
-    struct mpq_queue **handles[3] = {&run->home, &run->producers[0], &run->producers[1]};
-    for (int i = 0; i < 3; i++) {
-        *handles[i] = attach(run->world, &run->options, 1, &status, &error);
-        if (*handles[i] == NULL)
+    for (int i = 0; i < 2; i++) {
+        run->producers[i] = attach(run->world, &run->options, 1, &status, &error);
+        if (run->producers[i] == NULL)
             fail(run, -1, error.message, status, 0);
     }
-}
-
-static void open_consumer(struct run *run)
-{
-    struct mpq_error error;
-    if (mpq_consumer_open(run->home, &no_timeout, &run->consumer, &error) != MPQ_OK)
-        fail(run, -1, error.message, 0, 0);
 }
 
 /* Adds an extension entry with the id as the deduplication key. */
@@ -153,6 +161,18 @@ static void key_of(uint32_t id, struct mpq_item_in *item, uint8_t ext[8])
     memcpy(ext + sizeof head, &id, sizeof id);
     item->ext = ext;
     item->ext_length = 8;
+}
+
+/* Appends an extension entry that delays the item until `due` on the simulated clock. */
+static void delay_until(uint64_t due, struct mpq_item_in *item, uint8_t ext[24])
+{
+    const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, sizeof due};
+    due += SHADOW_WALL_NS;
+    memcpy(ext + item->ext_length, head, sizeof head);
+    memcpy(ext + item->ext_length + sizeof head, &due, sizeof due);
+    item->ext = ext;
+    item->ext_length += 16;
+    item->delayed = true;
 }
 
 static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
@@ -220,7 +240,8 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
     struct mpq_error error;
     uint64_t seq, ticket, seqs[8];
     static uint8_t bodies[8][110000];
-    uint8_t exts[8][8];
+    uint8_t exts[8][24] = {0};
+    const uint64_t delay = consumer_delay(run);
     if (oracle->items + count > ITEMS_MAX)
         return;
     const uint32_t first = oracle->items;
@@ -232,6 +253,10 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         items[i] = (struct mpq_item_in){.body = bodies[i], .length = length};
         if (run->options.key_window != 0)
             key_of(first + i, &items[i], exts[i]);
+        oracle->due[first + i] = delay != 0 ? run->world->clock_ns + delay : 0;
+        oracle->delay[first + i] = delay != 0 ? IN_FRAME : NOTHING;
+        if (delay != 0)
+            delay_until(oracle->due[first + i], &items[i], exts[i]);
     }
     if (count == 0)
         return;
@@ -284,75 +309,11 @@ uint32_t id_of(const struct mpq_item *item)
     return id;
 }
 
-static void acks_durable(struct oracle *oracle)
-{
-    for (uint32_t i = 0; i < oracle->items; i++) {
-        if (oracle->ack[i] == ATTEMPTED)
-            oracle->ack[i] = DURABLE;
-        if (oracle->dead[i] == DURABLE)
-            oracle->dead[i] = SETTLED;
-    }
-}
-
-static void consume_some(struct run *run)
-{
-    struct oracle *oracle = &run->oracle;
-    struct mpq_error error;
-    struct mpq_item items[16];
-    uint32_t taken = 0, bad = 0;
-    uint32_t want = 1 + (uint32_t)(shadow_random(run->world) % 16);
-    mpq_status status = mpq_reserve_many_try(run->consumer, items, want, 0, &taken, &error);
-    if (status == MPQ_AGAIN) { /* a dead producer's claim, or unflushed padding */
-        status = mpq_reserve_wait(run->consumer, &no_timeout, &error);
-        if (status == MPQ_OK)
-            return;
-    }
-    if (status != MPQ_OK && status != MPQ_EMPTY)
-        fail(run, -1, error.message, status, 0);
-    uint64_t seqs[16], tokens[16];
-    uint32_t acks = 0;
-    for (uint32_t i = 0; i < taken; i++) {
-        uint32_t id = id_of(&items[i]);
-        if (!body_matches(run->seed, id, items[i].body, items[i].length))
-            fail(run, -1, "delivered an altered item before the crash", id, items[i].seq);
-        mpq_segment_release(items[i].segment);
-        uint64_t choice = shadow_random(run->world) % 10;
-        if (dead_letters_move(run, &items[i], id) || moves_move(run, &items[i], id))
-            continue;
-        if (choice < 7) {
-            seqs[acks] = items[i].seq;
-            tokens[acks++] = items[i].token;
-            oracle->ack[id] = ATTEMPTED;
-        } else if (choice < 9 &&
-                   mpq_nack(run->consumer, items[i].seq, items[i].token, &error) != MPQ_OK) {
-            fail(run, -1, error.message, 0, 0);
-        }
-    }
-    if (acks != 0 && mpq_ack_many(run->consumer, seqs, tokens, acks, &bad, &error) != MPQ_OK)
-        fail(run, -1, error.message, bad, 0);
-    if (mpq_ack_needs_sync(run->consumer) || shadow_random(run->world) % 6 == 0) {
-        if (mpq_consumer_sync(run->consumer, &error) != MPQ_OK)
-            fail(run, -1, error.message, 0, 0);
-        acks_durable(oracle);
-    }
-    dead_letters_drop(run);
-}
-
-static void all_durable(struct oracle *oracle, uint32_t items)
+void all_durable(struct oracle *oracle, uint32_t items)
 {
     for (uint32_t i = 0; i < items; i++)
         if (oracle->put[i] == ATTEMPTED && oracle->seq[i] != 0)
             oracle->put[i] = DURABLE;
-}
-
-static void reopen_consumer(struct run *run)
-{
-    struct mpq_error error;
-    if (mpq_consumer_close(run->consumer, &error) != MPQ_OK)
-        fail(run, -1, error.message, 0, 0);
-    mpq_consumer_free(run->consumer);
-    acks_durable(&run->oracle);
-    open_consumer(run);
 }
 
 static void play(struct run *run)
@@ -366,7 +327,7 @@ static void play(struct run *run)
     const int operations = 400 - (int)(shadow_random(world) % 2 * (shadow_random(world) % 400));
     for (int i = 0; i < operations; i++) {
         if (i == consumer_at)
-            open_consumer(run);
+            consumer_perform(run, consumer_open);
         struct mpq_queue *queue = run->producers[shadow_random(world) % 2];
         uint64_t choice = shadow_random(world) % 100;
         uint32_t items = run->oracle.items;
@@ -380,18 +341,16 @@ static void play(struct run *run)
         } else if (choice < 55) {
             put_some(run, queue, 2 + (uint32_t)(shadow_random(world) % 7));
         } else if (choice < 85) {
-            consume_some(run);
+            consumer_perform(run, consumer_consume);
+            dead_letters_drop(run);
         } else if (choice < 90) {
             if (mpq_flush(queue, &no_timeout, &error) != MPQ_OK)
                 fail(run, -1, error.message, 0, 0);
             all_durable(&run->oracle, items);
         } else if (choice < 95) {
-            if (mpq_checkpoint(run->consumer, &no_timeout, &error) != MPQ_OK)
-                fail(run, -1, error.message, 0, 0);
-            all_durable(&run->oracle, items);
-            acks_durable(&run->oracle);
+            consumer_perform(run, consumer_checkpoint);
         } else if (choice < 97) {
-            reopen_consumer(run);
+            consumer_perform(run, consumer_reopen);
         } else {
             int which = (int)(shadow_random(world) % 2);
             mpq_status status = mpq_close(run->producers[which], &no_timeout, &error);
@@ -464,6 +423,106 @@ bool put_one(const struct run *run, int state, struct mpq_queue *queue,
     return status == MPQ_OK;
 }
 
+static void check_delivery(const struct run *run, const struct shadow *after, int state,
+                           const struct mpq_item *item)
+{
+    const struct oracle *oracle = &run->oracle;
+    const uint32_t id = id_of(item);
+    if (id >= ITEMS_MAX || oracle->put[id] == NOTHING)
+        fail(run, state, "delivered an item that was never put", id, item->seq);
+    if (!body_matches(run->seed, id, item->body, item->length))
+        fail(run, state, "delivered an item with an altered body", id, item->seq);
+    if (oracle->ack[id] == DURABLE && item->seq == oracle->acked_seq[id])
+        fail(run, state, "a durable ack was undone", id, item->seq);
+    if (oracle->duplicated[id])
+        return;
+    if (oracle->ack[id] == DURABLE || oracle->dead[id] == SETTLED)
+        fail(run, state, "a durable move was undone", id, item->seq);
+    if (oracle->delay[id] >= DURABLE && oracle->due[id] > after->clock_ns)
+        fail(run, state, "a durable delay was undone", id, item->seq);
+}
+
+/* Reserves all ready items and acks each with probability 1 / `one_in`. Returns the number of acks.
+ */
+static uint64_t deliver_ready(const struct run *run, struct shadow *after, int state,
+                              struct mpq_consumer *consumer, unsigned one_in, uint8_t *seen)
+{
+    struct mpq_error error;
+    uint64_t last = 0, acks = 0;
+    for (;;) {
+        struct mpq_item item;
+        mpq_status status = mpq_reserve_try(consumer, &item, &error);
+        if (status == MPQ_EMPTY)
+            return acks;
+        /* Reporting the item takes the place of delivering it. */
+        if (status == MPQ_CORRUPT && run->flipped && seen[run->closed_item]++ == 0) {
+            counted.sum[FLIPPED]++;
+            continue;
+        }
+        /* Items must be dead-lettered or compacted first. */
+        if (status == MPQ_AGAIN && (run->options.max_attempts != 0 || run->has_delays)) {
+            status = mpq_reserve_wait(consumer, &no_timeout, &error);
+            if (status == MPQ_OK)
+                continue;
+        }
+        if (status != MPQ_OK)
+            fail(run, state, error.message, status, last);
+        check_delivery(run, after, state, &item);
+        if (item.seq <= last)
+            fail(run, state, "out of order", item.seq, last);
+        last = item.seq;
+        const uint32_t id = id_of(&item);
+        mpq_segment_release(item.segment);
+        if (shadow_random(after) % one_in != 0)
+            continue;
+        if (seen[id]++ > run->oracle.moves[id])
+            fail(run, state, "delivered twice", id, item.seq);
+        if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
+            fail(run, state, error.message, 0, 0);
+        acks++;
+    }
+}
+
+/* Acks the ready items, then advances the clock and acks the delayed ones. Returns the consumer. */
+static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *after, int state,
+                                        struct mpq_queue *queue, uint8_t *seen)
+{
+    struct mpq_error error;
+    struct mpq_consumer *consumer;
+    struct mpq_stats first, last;
+    uint64_t ready = 0;
+    mpq_stats_get(queue, &first);
+    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
+        fail(run, state, error.message, 0, 0);
+    /* This consumer commits new releases, which must not revive those that the crash undid. It is
+     * supervised, because counting an attempt would overwrite a wrong mark. */
+    if (run->has_slow_items && state % 2 != 0) {
+        mpq_supervise(consumer, run->options.max_attempts);
+        ready = deliver_ready(run, after, state, consumer, 2, seen);
+        if (mpq_consumer_close(consumer, &error) != MPQ_OK)
+            fail(run, state, error.message, 0, 0);
+        mpq_consumer_free(consumer);
+        if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
+            fail(run, state, error.message, 0, 0);
+    }
+    ready += deliver_ready(run, after, state, consumer, 1, seen);
+    after->clock_ns += 1000 * TICK_NS;
+    const uint64_t delayed = deliver_ready(run, after, state, consumer, 1, seen);
+    mpq_stats_get(queue, &last);
+    const uint64_t dead = last.dead_items - first.dead_items;
+    const uint64_t others =
+        dead + last.gap_items - first.gap_items + last.lost_items - first.lost_items;
+    if (first.depth != ready + delayed + others)
+        fail(run, state, "the depth was wrong", first.depth, ready + delayed + others);
+    if (first.scheduled_items < delayed || first.scheduled_items > delayed + dead)
+        fail(run, state, "the number of delayed items was wrong", first.scheduled_items, delayed);
+    if (last.backlog_bytes != 0 || last.lost_segments != 0)
+        fail(run, state, "wrong backlog_bytes or lost_segments after the drain", last.backlog_bytes,
+             last.lost_segments);
+    counted.sum[DELAYED] += delayed;
+    return consumer;
+}
+
 static void drain(const struct run *run, struct shadow *after, int state)
 {
     const struct oracle *oracle = &run->oracle;
@@ -476,48 +535,13 @@ static void drain(const struct run *run, struct shadow *after, int state)
     after->crash_at = 0;
     counted.sum[FULL_DISKS] += after->full != 0;
     after->full = 0;
-    struct mpq_consumer *consumer;
     if (status == MPQ_NOT_A_QUEUE && oracle->items == 0)
         return; /* The crash happened before the queue was created. */
     if (status != MPQ_OK)
         fail(run, state, error.message, status, 0);
-    if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
-        fail(run, state, error.message, 0, 0);
-    uint64_t last = 0, reports = 0;
-    for (;;) {
-        struct mpq_item item;
-        status = mpq_reserve_try(consumer, &item, &error);
-        if (status == MPQ_EMPTY)
-            break;
-        if (status == MPQ_CORRUPT && run->flipped && reports++ == 0) {
-            seen[run->closed_item]++; /* Reporting the item takes the place of delivering it. */
-            continue;
-        }
-        /* An item must be dead-lettered first. */
-        if (status == MPQ_AGAIN && run->options.max_attempts != 0) {
-            status = mpq_reserve_wait(consumer, &no_timeout, &error);
-            if (status == MPQ_OK)
-                continue;
-        }
-        if (status != MPQ_OK)
-            fail(run, state, error.message, status, last);
-        uint32_t id = id_of(&item);
-        if (id >= ITEMS_MAX || oracle->put[id] == NOTHING)
-            fail(run, state, "delivered an item that was never put", id, item.seq);
-        if (!body_matches(run->seed, id, item.body, item.length))
-            fail(run, state, "delivered an item with an altered body", id, item.seq);
-        if (seen[id]++ > oracle->moves[id])
-            fail(run, state, "delivered twice", id, item.seq);
-        if (item.seq <= last)
-            fail(run, state, "out of order", item.seq, last);
-        if (oracle->ack[id] == DURABLE || oracle->dead[id] == SETTLED)
-            fail(run, state, "a durable ack was undone", id, item.seq);
-        last = item.seq;
-        mpq_segment_release(item.segment);
-        if (mpq_ack(consumer, item.seq, item.token, &error) != MPQ_OK)
-            fail(run, state, error.message, 0, 0);
-    }
-    counted.sum[FLIPPED] += reports;
+    counted.sum[HELD] += mpq_consumer_record_read(queue->control).held_items;
+    counted.sum[DETACHED] += mpq_load(queue->control->held_segments);
+    struct mpq_consumer *consumer = deliver_all(run, after, state, queue, seen);
     counted.sum[DISCARDED] += corrupt_check_torn(run, state, queue, seen);
     dead_letters_drain(run, after, state, queue, consumer, dead_letters);
     for (uint32_t id = 0; id < oracle->items; id++) {
@@ -607,6 +631,7 @@ static void verify(struct run *run, int state, char path[256])
         if (after == NULL)
             exit(2);
         shadow_start(after, path, run->seed * 7919 + (uint64_t)state * 31 + (uint64_t)depth);
+        after->clock_ns = run->world->clock_ns + 1000 * MPQ_MS;
         counted.sum[STATES]++;
         after->full = state % 4 == 3 && has_control(run, path);
         if (depth < 3 && shadow_random(after) % 3 == 0)
@@ -652,19 +677,22 @@ static void run_seed(uint64_t seed)
     run->options.segment_size = 65536;
     run->options.max_segments = 4 + (uint32_t)(shadow_random(world) % 6);
     run->options.keep_segments = (uint32_t)(shadow_random(world) % 3);
-    run->options.ack_window = 64u << (shadow_random(world) % 3);
+    run->options.window_items = shadow_random(world) % 4 != 0 ? 64 : 256;
     run->options.max_members = 8;
     run->options.interval_items = 5;
     run->durability = run->options.durability = (uint32_t)(shadow_random(world) % 4);
     if (seed % 2 != 0)
         run->options.key_window = 1 + (uint32_t)(shadow_random(world) % 100);
     dead_letters_begin(run);
-    moves_begin(run);
+    consumer_begin(run);
     world->crash_at = 20 + shadow_random(world) % 900;
     if (setjmp(world->crash) == 0)
         play(run);
     mpq_guard_top = NULL;
     world->crash_at = 0;
+    consumer_interrupted(run);
+    counted.sum[KILLS] += run->kills;
+    counted.sum[COMPACTIONS] += run->compactions;
     for (int state = 0; state <= images; state++) { /* The extra state has a flipped bit. */
         unsigned percent = state == 0 ? 0 : percents[shadow_random(world) % 5];
         unsigned unit = shadow_random(world) % 3 == 0 ? 512 : 4096;
@@ -746,12 +774,16 @@ int main(int argc, char **argv)
     printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, %llu dead "
            "letters, %llu of them also in the queue, %llu crashes during recovery, %llu unsynced "
            "blocks, %llu flipped bits reported, %llu intact items quarantined, %llu recoveries on "
-           "a full disk, %s\n",
+           "a full disk, %llu held items, %llu detached segments, %llu delayed items, "
+           "%llu compactions, %llu killed consumers, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
            (unsigned long long)total.sum[DEAD_LETTERS], (unsigned long long)total.sum[IN_BOTH],
            (unsigned long long)total.sum[RECUTS], (unsigned long long)total.sum[UNDECIDED],
            (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
-           (unsigned long long)total.sum[FULL_DISKS], rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[FULL_DISKS], (unsigned long long)total.sum[HELD],
+           (unsigned long long)total.sum[DETACHED], (unsigned long long)total.sum[DELAYED],
+           (unsigned long long)total.sum[COMPACTIONS], (unsigned long long)total.sum[KILLS],
+           rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

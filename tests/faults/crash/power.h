@@ -13,7 +13,8 @@ enum promise {
     NOTHING,
     ATTEMPTED,
     DURABLE,
-    SETTLED /* Both the dead letter and the ack of its original are durable. */
+    SETTLED, /* Both the dead letter and the ack of its original are durable. */
+    IN_FRAME /* The delay is part of the item, so no change to its mark can undo it. */
 };
 
 struct oracle {
@@ -24,11 +25,24 @@ struct oracle {
     bool dropped[ITEMS_MAX]; /* Its dead letter may have been acked. */
     uint32_t deliveries[ITEMS_MAX]; /* number of deliveries */
     uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
+    /* A kill interrupted a move, so the item may exist twice, and an ack settles only one copy. */
+    bool duplicated[ITEMS_MAX];
+    uint64_t acked_seq[ITEMS_MAX]; /* the copy that `ack` refers to */
+    uint64_t due[ITEMS_MAX]; /* the end of the item's delay on shadow.clock_ns, or 0 */
+    uint8_t delay[ITEMS_MAX]; /* whether that delay is durable */
     uint32_t batch_first[ITEMS_MAX], batch_count[ITEMS_MAX];
     uint64_t seq[ITEMS_MAX]; /* each item's sequence number, or 0 if its put has not returned */
     /* position of each item's frame, or 0 if its put has not returned */
     uint64_t position[ITEMS_MAX];
     uint64_t max_seq;
+};
+
+#define SLOW_MAX 32
+#define TICK_NS (3600000 * MPQ_MS) /* The workload advances the clock in steps of this size. */
+
+struct delivery {
+    uint64_t seq, token;
+    uint32_t id;
 };
 
 struct run {
@@ -46,8 +60,15 @@ struct run {
     bool intact[ITEMS_MAX]; /* unsynced items of batches that reached the current crash state */
     bool has_dead_letters;
     bool has_moves;
-    /* Separate generators keep these features from changing a seed's other random choices. */
-    uint64_t dead_letters_random, moves_random;
+    bool has_slow_items, has_delays, has_kills;
+    bool in_flight[ITEMS_MAX];
+    struct delivery slow[SLOW_MAX]; /* in flight until a later operation */
+    uint32_t slow_count;
+    int moving; /* the item that is being requeued or dead-lettered, or -1 */
+    bool compacting; /* The current call may be moving delayed items. */
+    uint64_t kills, compactions;
+    /* A separate generator keeps this feature from changing a seed's other random choices. */
+    uint64_t dead_letters_random;
 };
 
 static const struct mpq_call no_timeout = {UINT64_MAX, NULL, NULL};
@@ -56,6 +77,11 @@ __attribute__((noreturn)) void fail(const struct run *run, int state, const char
                                     uint64_t b);
 uint32_t id_of(const struct mpq_item *item);
 int body_matches(uint64_t seed, uint32_t item, const uint8_t *body, uint32_t length);
+/* Opens a handle, or returns NULL. */
+struct mpq_queue *attach(struct shadow *world, const struct mpq_options *options, int create,
+                         mpq_status *status, struct mpq_error *error);
+/* Records that the completed puts of the first `items` items are durable. */
+void all_durable(struct oracle *oracle, uint32_t items);
 /* Puts one item, with a checkpoint if the queue is full. Returns false if it is still full. */
 bool put_one(const struct run *run, int state, struct mpq_queue *queue,
              struct mpq_consumer *consumer, const char body[4], uint64_t *seq);
@@ -69,16 +95,25 @@ bool corrupt_flip(const struct run *run, int state, const char *image);
 uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *queue,
                             const uint8_t *seen);
 
-/* power_requeue.c */
-void moves_begin(struct run *run);
-/* Randomly requeues or delays an in-flight item. Returns whether it did. */
-bool moves_move(struct run *run, const struct mpq_item *item, uint32_t id);
+/* power_consumer.c */
+/* Decides from the seed whether the run has slow items, delays, requeues and kills. */
+void consumer_begin(struct run *run);
+/* Returns a random delay, or 0 for most items. */
+uint64_t consumer_delay(struct run *run);
+/* Runs one of the following operations as the consumer's process, which may be killed. */
+void consumer_perform(struct run *run, void (*operation)(struct run *run));
+void consumer_open(struct run *run);
+void consumer_consume(struct run *run);
+void consumer_checkpoint(struct run *run);
+void consumer_reopen(struct run *run);
+/* Records the moves that a kill or a power cut may have interrupted. */
+void consumer_interrupted(struct run *run);
 
 /* power_dead_letters.c */
 /* Decides from the seed whether the run uses dead letters and max_attempts. */
 void dead_letters_begin(struct run *run);
 /* Randomly dead-letters an in-flight item. Returns whether it did. */
-bool dead_letters_move(struct run *run, const struct mpq_item *item, uint32_t id);
+bool dead_letters_move(struct run *run, const struct delivery *item);
 /* May drop or redrive a dead letter. */
 void dead_letters_drop(struct run *run);
 /* After a crash, dead-letters one more item, then drains and reopens the dead-letter queue. */

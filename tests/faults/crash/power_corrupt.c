@@ -16,7 +16,8 @@
 static int open_segment(const struct run *run, const char *image, uint32_t id)
 {
     char name[MPQ_NAME_MAX], path[320];
-    if (run->has_dead_letters || run->has_moves || run->oracle.ack[id] != NOTHING)
+    if (run->has_dead_letters || run->has_moves || run->has_delays ||
+        run->oracle.ack[id] != NOTHING)
         return -1;
     mpq_segment_name(MPQ_POSITION_GEN(run->oracle.position[id]), name);
     snprintf(path, sizeof path, "%s/%s", image, name);

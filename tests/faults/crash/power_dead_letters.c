@@ -30,11 +30,11 @@ void dead_letters_begin(struct run *run)
         run->options.max_attempts = ATTEMPTS;
 }
 
-bool dead_letters_move(struct run *run, const struct mpq_item *item, uint32_t id)
+bool dead_letters_move(struct run *run, const struct delivery *item)
 {
     struct oracle *oracle = &run->oracle;
     struct mpq_error error;
-    oracle->deliveries[id]++;
+    const uint32_t id = item->id;
     if (!run->has_dead_letters || roll(run) % 6 != 0)
         return false;
     oracle->dead[id] = ATTEMPTED;
@@ -148,7 +148,8 @@ static void check_dead_letter(const struct run *run, int state, const struct mpq
     /* The crash may have happened before the oracle counted the last delivery. */
     const bool exhausted =
         run->options.max_attempts != 0 && oracle->deliveries[id] + 1 >= run->options.max_attempts;
-    if (oracle->ack[id] == DURABLE || (oracle->dead[id] == NOTHING && !exhausted))
+    const bool acked = oracle->ack[id] == DURABLE && !oracle->duplicated[id];
+    if (acked || (oracle->dead[id] == NOTHING && !exhausted))
         fail(run, state, "an item was dead-lettered without cause", id, item->seq);
     if (++dead_letters[id] > 2 + oracle->moves[id])
         fail(run, state, "an item has too many dead letters", id, item->seq);

@@ -40,6 +40,7 @@ EVERYWHERE = ("log/frame.h",)  # Changing these files recompiles the whole core.
 POWER = ("power", "1", "1500", "6")
 BITROT = ("bitrot", "1", "4000")
 BITS = (*BITROT, "segment-000000000003")  # This segment has short frames of every kind.
+HELD_BITS = (*BITROT, "held")
 FILE_FAULTS = (*BITROT, "files")
 IO_ERRORS = ("io_errors", "msync")
 BACKUP = ("pytest", "cli/backup_import/test_backup_durability.py")
@@ -185,9 +186,9 @@ BUGS = (
     Bug(
         "an ack is committed before its record is complete",
         "shm/control.c",
-        "    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);",
+        "    store_half(&control->consumer_record[(select + 1) & 1].window_start,",
         "    atomic_store(&control->consumer_select, select + 1);\n"
-        "    store_half(&control->consumer_record[(select + 1) & 1].floor, words, CONSUMER_WORDS);",
+        "    store_half(&control->consumer_record[(select + 1) & 1].window_start,",
         copies("ack"),
     ),
     Bug(
@@ -201,15 +202,15 @@ BUGS = (
     Bug(
         "segments are reclaimed before both cursor slots have passed them",
         "ack/reclaim.c",
-        "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
-        "        mpq_max64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
+        "mpq_min64(consumer->slot_position[0], consumer->slot_position[1])",
+        "mpq_max64(consumer->slot_position[0], consumer->slot_position[1])",
         BITROT,
     ),
     Bug(
         "segments are reclaimed before the cursor is durable",
         "ack/reclaim.c",
-        "        mpq_min64(consumer->slot_floor_position[0], consumer->slot_floor_position[1]);",
-        "        consumer->record.floor_position;",
+        "mpq_min64(consumer->slot_position[0], consumer->slot_position[1])",
+        "consumer->record.window_position",
         BITROT,
     ),
     Bug(
@@ -220,11 +221,12 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "the ack floor passes a range of lost items before all are counted",
+        "the window start passes a range of lost items before all are counted",
         "ack/corruption.c",
-        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_LOST);",
-        "mpq_entry_append(consumer, first, from, 0, 0, MPQ_ENTRY_SETTLED), "
-        "consumer->read_seq = next_seq;",
+        "mpq_window_append(consumer, &unreadable, MPQ_ENTRY_LOST);",
+        "mpq_window_append(consumer, &unreadable, MPQ_ENTRY_SETTLED);\n"
+        "consumer->record.window_start = next_seq - 1;\n"
+        "consumer->record.window_position = to;",
         copies("lose", every=1),
     ),
     Bug(
@@ -285,7 +287,7 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "recovery treats unsynced data at the ack floor as durable",
+        "recovery treats unsynced data at the window start as durable",
         "recovery/rebuild_scan.c",
         "const bool guaranteed = !here || is_guaranteed(",
         "const bool guaranteed = true || is_guaranteed(",
@@ -350,8 +352,8 @@ BUGS = (
     Bug(
         "segments are freed before their keys are saved",
         "ack/reclaim.c",
-        "mpq_dedup_save(queue, &error) == MPQ_OK",
-        "true",
+        "oldest == first && mpq_dedup_save(queue, &error) != MPQ_OK",
+        "false",
         POWER,
     ),
     Bug(
@@ -364,12 +366,12 @@ BUGS = (
     Bug(
         "an item is acked before its copy at the tail exists",
         "retry/requeue.c",
-        "        status = copy(consumer, seq, 0, true, error);\n"
+        "        status = copy_to_tail(consumer, seq, error);\n"
         "        if (status == MPQ_OK)\n"
         "            status = mpq_move_commit(consumer, &seq, 1, error);\n",
         "        status = mpq_move_commit(consumer, &seq, 1, error);\n"
         "        if (status == MPQ_OK)\n"
-        "            status = copy(consumer, seq, 0, true, error);\n",
+        "            status = copy_to_tail(consumer, seq, error);\n",
         copies("retry"),
     ),
     Bug(
@@ -389,7 +391,7 @@ BUGS = (
     Bug(
         "a delivery is not counted",
         "ack/attempts.c",
-        "    if (attempts < 0xFFFF)\n        attempts++;",
+        "    if (entry->attempts < UINT16_MAX)\n        entry->attempts++;",
         "",
         copies("attempts"),
     ),
@@ -408,11 +410,88 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "the cursor is written before retried items are flushed",
+        "the cursor is written before requeued items are flushed",
         "ack/cursor.c",
         "head->moved_items != consumer->moves_flushed",
         "false",
         POWER,
+    ),
+    Bug(
+        "the cursor is written before the marks are synced",
+        "ack/held.c",
+        "queue->io->msync(queue->io, mapping->base + from, to - from) != 0",
+        "from > to",
+        POWER,
+    ),
+    Bug(
+        "the cursor is written before a held item is flushed",
+        "ack/held.c",
+        "unflushed ? mpq_flush_now(queue, error) : MPQ_OK",
+        "MPQ_OK",
+        POWER,
+    ),
+    Bug(
+        "a new consumer does not sync the marks of its predecessor",
+        "ack/held_load.c",
+        "        mpq_held_dirty(consumer, segment, position);\n",
+        "",
+        POWER,
+    ),
+    Bug(
+        "a new consumer does not sync the delays within the ack window",
+        "ack/held_load.c",
+        "    sync_window_delays(consumer);\n",
+        "",
+        POWER,
+    ),
+    Bug(
+        "a settled mark takes effect before its release is committed",
+        "log/mark.c",
+        "mpq_mark_decode(state).release > releases",
+        "false",
+        copies("ack-held"),
+    ),
+    Bug(
+        "an uncommitted release is not undone",
+        "ack/held_load.c",
+        "if (mark.release != 0)",
+        "if (0)",
+        POWER,
+    ),
+    Bug(
+        "a settled mark within the ack window is not undone",
+        "consumer/scan.c",
+        "else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_SETTLED)",
+        "else if (0)",
+        POWER,
+    ),
+    Bug(
+        "the mark of an acked item within the ack window is not settled",
+        "consumer/scan.c",
+        "        mpq_held_write_settled(consumer, position);",
+        "        ;",
+        POWER,
+    ),
+    Bug(
+        "a detached segment is freed before both cursor slots have its last release",
+        "ack/reclaim.c",
+        "segment->last_release <= mpq_min64(",
+        "segment->last_release <= mpq_max64(",
+        HELD_BITS,
+    ),
+    Bug(
+        "the sweep deletes detached segments",
+        "recovery/sweep.c",
+        " || mpq_generations_contain(held, generation)",
+        "",
+        POWER,
+    ),
+    Bug(
+        "a new consumer does not report missing held items",
+        "ack/held_load.c",
+        "report_missing(consumer, expected - record->held_items);",
+        "record->totals.settled_items += expected - record->held_items;",
+        HELD_BITS,
     ),
     Bug(
         "backup does not fsync its files",

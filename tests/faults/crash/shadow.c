@@ -40,6 +40,8 @@ static void step(struct shadow *s)
     s->calls++;
     if (s->crash_at != 0 && s->calls >= s->crash_at)
         longjmp(s->crash, 1);
+    if (s->mortal && s->kill_at != 0 && s->calls >= s->kill_at)
+        longjmp(s->kill, 1);
 }
 
 static struct shadow_file *file_of(struct shadow *s, uint64_t inode)
@@ -124,6 +126,7 @@ static int shadow_open(mpq_io *io, int dirfd, const char *name, int flags, mode_
             s->fds[i].inode = now.st_ino;
             s->fds[i].description = ++s->descriptions;
             s->fds[i].directory = S_ISDIR(now.st_mode);
+            s->fds[i].mortal = s->mortal;
             if (S_ISREG(now.st_mode) && name[0] != '/' && s->crash_at != 0)
                 file_add(s, now.st_ino, fd);
             return fd;
@@ -316,6 +319,7 @@ static void *shadow_map(mpq_io *io, int fd, size_t bytes, bool writable)
         if (s->maps[i].address == NULL) {
             s->maps[i].address = address;
             s->maps[i].bytes = bytes;
+            s->maps[i].mortal = s->mortal;
             s->maps[i].inode = s->fds[slot].inode;
             s->maps[i].description = s->fds[slot].description;
             return address;
@@ -452,6 +456,41 @@ static int shadow_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), voi
     return MPQ_SPAWN_SIMULATED; /* The test decides when to flush and write the cursor. */
 }
 
+static uint64_t shadow_monotonic_ns(mpq_io *io)
+{
+    return self(io)->clock_ns += 100;
+}
+
+static uint64_t shadow_wall_ns(mpq_io *io)
+{
+    return SHADOW_WALL_NS + shadow_monotonic_ns(io);
+}
+
+static void shadow_pause(mpq_io *io, uint64_t ns)
+{
+    self(io)->clock_ns += ns;
+}
+
+static int shadow_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
+{
+    if (atomic_load(word) != value)
+        return 0;
+    shadow_pause(io, ns);
+    errno = ETIMEDOUT;
+    return -1;
+}
+
+void shadow_kill(struct shadow *s)
+{
+    for (int i = 0; i < SHADOW_MAPS; i++)
+        if (s->maps[i].address != NULL && s->maps[i].mortal)
+            (void)shadow_unmap(&s->io, s->maps[i].address, s->maps[i].bytes);
+    for (int i = 0; i < SHADOW_FDS; i++)
+        if (s->fds[i].fd != 0 && s->fds[i].mortal)
+            (void)shadow_close(&s->io, s->fds[i].fd - 1);
+    s->kill_at = 0;
+}
+
 void shadow_start(struct shadow *s, const char *root, uint64_t seed)
 {
     memset(s, 0, sizeof *s);
@@ -476,6 +515,11 @@ void shadow_start(struct shadow *s, const char *root, uint64_t seed)
     s->io.alloc = shadow_alloc;
     s->io.free = shadow_free;
     s->io.spawn = shadow_spawn;
+    s->io.monotonic_ns = shadow_monotonic_ns;
+    s->io.wall_ns = shadow_wall_ns;
+    s->io.pause = shadow_pause;
+    s->io.futex_wait = shadow_futex_wait;
+    s->clock_ns = 1000000000;
     s->random = seed;
     snprintf(s->root, sizeof s->root, "%s", root);
     snprintf(s->boot_id, sizeof s->boot_id, "boot-%016llx", (unsigned long long)shadow_random(s));

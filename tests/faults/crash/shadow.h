@@ -6,7 +6,7 @@
  *
  * A "crash state" is the durable data plus a random subset of the unsynced pages (or 512-byte
  * sectors) and directory entries. File locks are simulated, so that all handles can crash without
- * ending the test process.
+ * ending the test process. The clocks are simulated too, and sleeping only advances them.
  */
 #ifndef SHADOW_H
 #define SHADOW_H
@@ -23,6 +23,7 @@
 #define SHADOW_LOCKS 256
 #define SHADOW_MAPS 256
 #define SHADOW_FDS 256
+#define SHADOW_WALL_NS 1700000000000000000ULL /* the wall clock minus clock_ns */
 
 struct shadow_file {
     uint64_t inode;
@@ -59,6 +60,11 @@ struct shadow {
     uint64_t undecided; /* unsynced pages or sectors, summed over all crash states */
     uint64_t crash_at; /* 0 = never crash, and do not track durability */
     jmp_buf crash;
+    /* While `mortal` is set, calls belong to a process that can be killed without a power cut. */
+    bool mortal;
+    uint64_t kill_at; /* the crash point from which its calls jump to `kill`; 0 = never */
+    jmp_buf kill;
+    uint64_t clock_ns; /* drives the monotonic and wall clocks */
     char boot_id[40];
     struct shadow_file files[SHADOW_FILES];
     uint32_t file_count;
@@ -68,11 +74,13 @@ struct shadow {
     struct {
         void *address;
         uint64_t bytes, inode, description;
+        bool mortal;
     } maps[SHADOW_MAPS];
     struct {
         int fd;
         uint64_t inode, description;
         int directory;
+        bool mortal;
     } fds[SHADOW_FDS];
     uint64_t descriptions;
     char root[256];
@@ -89,6 +97,8 @@ void shadow_adopt(struct shadow *shadow);
 /* Writes one crash state into `root`. Each unsynced directory entry or block of `unit` bytes (4096
  * or 512) survives with probability `percent`. Returns a hash of the names, sizes and contents. */
 uint64_t shadow_crash(struct shadow *shadow, const char *root, unsigned percent, unsigned unit);
+/* Releases the descriptors, mappings and locks of the mortal process. Its writes stay unsynced. */
+void shadow_kill(struct shadow *shadow);
 void shadow_end(struct shadow *shadow);
 
 #endif

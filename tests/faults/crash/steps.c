@@ -11,6 +11,7 @@
  * - Every completed put is delivered once, in order and unaltered, unless it was acked.
  * - A completed ack is never undone. An interrupted put or batch is atomic.
  * - Repeating puts with deduplication keys adds no duplicates.
+ * - Held items are delivered too, and no detached segment remains once they are settled.
  * - An item copied to the tail appears once, or possibly twice if the copy was interrupted.
  * - The depth equals deliveries plus dead letters, gaps and lost items, and ends at 0.
  * - Only deliberately corrupted items are counted as lost.
@@ -274,6 +275,8 @@ static void survive(struct run *run)
         mpq_consumer_close(consumer, &error) != MPQ_OK)
         failed("the survivor's checkpoint: %s", error.message);
     mpq_consumer_free(consumer);
+    if (mpq_load(run->home->control->held_segments) != 0)
+        failed("a detached segment was not freed");
     run->longest_ns = mpq_max64(run->longest_ns, took);
     alarm(0);
     run->base = run->next;
@@ -300,7 +303,7 @@ static const struct scenario scenarios[] = {
     {"key-none", 0, false, false, false, before_few, child_open, op_put},
     {"key-batch", 2, false, false, false, before_few, child_open, op_batch},
     {"reserve", 2, false, false, false, before_few, child_consume, op_reserve},
-    {"lose", 2, false, false, false, before_lost, ack_all, op_lose},
+    {"lose", 2, false, false, false, before_lost, take_until_lost, op_lose},
     {"ack", 2, false, false, false, before_few, take_all, op_ack},
     {"ack-many", 0, false, false, false, before_few, take_all, op_ack_many},
     {"sync", 3, false, false, false, before_few, ack_all, op_sync},
@@ -311,7 +314,17 @@ static const struct scenario scenarios[] = {
     {"lease", 2, false, false, false, before_few, reserve_remaining, op_lease},
     {"put-delayed", 2, false, false, false, before_few, child_open, op_put_delayed},
     {"retry", 2, false, false, false, before_few, reserve_remaining, op_retry},
-    {"relocate", 2, false, false, false, before_pinned, take_pinned, op_relocate},
+    {"read-delayed", 1, false, false, false, before_delayed, child_consume, op_reserve},
+    {"hold-full", 0, false, false, false, before_full_window, fill_window, op_hold},
+    {"hold-pinned", 3, false, false, false, before_pinned, fill_window, op_hold},
+    {"ack-held", 1, false, false, false, before_held, take_all, op_ack},
+    {"retry-held", 3, false, false, false, before_held, take_all, op_retry},
+    {"detach", 2, false, false, false, before_pinned, take_held, op_checkpoint},
+    {"free-detached", 0, false, false, false, before_held, ack_all, op_checkpoint},
+    {"compact", 2, false, false, false, before_sparse, child_consume, op_compact},
+    {"role-held", 2, false, false, false, before_held, child_open, op_role},
+    {"recover-held", 0, true, false, false, before_held, NULL, child_open},
+    {"rebuild-held", 2, true, true, false, before_held, NULL, child_open},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},
     {"join", 2, false, false, false, before_few, NULL, child_open},

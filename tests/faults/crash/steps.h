@@ -92,10 +92,19 @@ void before_dead_letters(struct run *run);
 void take_dead_letters(void *run);
 void op_redrive(void *run);
 
-/* steps_delay.c */
+/* steps_held.c */
 void delay_begin(struct mpq_io *table, const struct shared *shared);
 void delay_entry(struct mpq_item_in *in, uint8_t ext[16]);
+void before_full_window(struct run *run);
 void before_pinned(struct run *run);
+void before_held(struct run *run);
+void before_sparse(struct run *run);
+void before_delayed(struct run *run);
+void fill_window(void *run);
+void take_held(void *run);
+void take_until_lost(void *run);
+void op_hold(void *run);
+void op_compact(void *run);
 
 /* Exits the child and leaves the error for the survivor to print. */
 void report_failure(struct run *run, mpq_status status, const struct mpq_error *error);
@@ -112,6 +121,8 @@ void child_consume(void *run);
 void op_reserve(void *run);
 void op_lose(void *run);
 void take_all(void *run);
+uint32_t id_of(const struct mpq_item *item);
+void ack_one(struct run *run, const struct mpq_item *item);
 void op_ack(void *run);
 void op_ack_many(void *run);
 void ack_all(void *run);
@@ -125,7 +136,5 @@ void op_attempts(void *run);
 void op_lease(void *run);
 void op_put_delayed(void *run);
 void op_retry(void *run);
-void take_pinned(void *run);
-void op_relocate(void *run);
 
 #endif

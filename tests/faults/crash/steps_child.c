@@ -77,9 +77,9 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     struct mpq_open_args args = {.path = run->path, .create = true, .io = &table};
     mpq_options_default(&args.options);
     args.options.segment_size = 65536;
-    args.options.max_segments = 12;
+    args.options.max_segments = run->scenario->op == op_compact ? 6 : 12;
     args.options.keep_segments = 2;
-    args.options.ack_window = 64;
+    args.options.window_items = 64;
     args.options.max_members = 8;
     args.options.interval_items = 1; /* Otherwise only some children would flush. */
     args.options.lease_timeout_ns = 1000000 * MPQ_MS;
@@ -255,19 +255,18 @@ void take_all(void *argument)
     struct mpq_error error;
     child_consume(run);
     mpq_status status = mpq_reserve_many_try(run->consumer, run->items, 64, 0, &run->taken, &error);
-    const bool met = status == MPQ_CORRUPT && run->corrupted != 0;
-    if (status != MPQ_OK && status != MPQ_EMPTY && !met)
+    if (status != MPQ_OK && status != MPQ_EMPTY)
         report_failure(run, status, &error);
 }
 
-static uint32_t id_of(const struct mpq_item *item)
+uint32_t id_of(const struct mpq_item *item)
 {
     uint32_t id;
     memcpy(&id, item->body, 4);
     return id;
 }
 
-static void ack_one(struct run *run, const struct mpq_item *item)
+void ack_one(struct run *run, const struct mpq_item *item)
 {
     struct mpq_error error;
     const uint32_t id = id_of(item);

@@ -3,17 +3,8 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "ack/inflight.h"
-
 #include "copied.h"
 #include "steps.h"
-
-static uint32_t id_of(const struct mpq_item *item)
-{
-    uint32_t id;
-    memcpy(&id, item->body, 4);
-    return id;
-}
 
 void drain_dead(struct run *run, uint8_t *seen)
 {
@@ -124,24 +115,24 @@ void take_dead_letters(void *argument)
         report_failure(run, status, &error);
 }
 
-static void redrive(struct run *run, uint32_t first, uint32_t count, struct mpq_queue *to)
+static void redrive(struct run *run, uint32_t count)
 {
     struct mpq_error error;
     uint64_t seqs[64], tokens[64];
     uint32_t moved;
     for (uint32_t i = 0; i < count; i++) {
-        seqs[i] = run->items[first + i].seq;
-        tokens[i] = run->items[first + i].token;
+        seqs[i] = run->items[i].seq;
+        tokens[i] = run->items[i].token;
     }
     if (count == 0)
         return;
     mpq_status status =
-        mpq_redrive(run->consumer, seqs, tokens, count, to, &forever, &moved, &error);
+        mpq_redrive(run->consumer, seqs, tokens, count, run->queue, &forever, &moved, &error);
     if (status != MPQ_OK || moved != count)
         report_failure(run, status, &error);
 }
 
-/* Redrives half of the dead letters and moves the rest to the tail of the dead-letter queue. */
+/* Redrives half of the dead letters and leaves the rest in flight. */
 void op_redrive(void *argument)
 {
     struct run *run = argument;
@@ -153,19 +144,11 @@ void op_redrive(void *argument)
         before[i] = shared->moved[id];
         shared->dead[id] = shared->moved[id] = ATTEMPTED;
     }
-    redrive(run, 0, back, run->queue);
+    redrive(run, back);
     for (uint32_t i = 0; i < back; i++) {
         const uint32_t id = id_of(&run->items[i]);
         shared->dead[id] = NOT;
         /* A duplicate left by an earlier kill is still allowed. */
         shared->moved[id] = before[i] == ATTEMPTED ? ATTEMPTED : RETURNED;
     }
-    /* A kill during this move can duplicate a dead letter, and a later run redrives both copies. */
-    for (uint32_t i = back; i < run->taken; i++)
-        before[i] = shared->moved[id_of(&run->items[i])];
-    for (uint32_t i = back; i < run->taken; i++)
-        shared->moved[id_of(&run->items[i])] = ATTEMPTED;
-    redrive(run, back, run->taken - back, run->consumer->queue);
-    for (uint32_t i = back; i < run->taken; i++)
-        shared->moved[id_of(&run->items[i])] = before[i];
 }

@@ -5,7 +5,7 @@
 #include <stdint.h>
 
 #define WORKERS 2
-#define COUNTERS 9
+#define COUNTERS 16
 
 /* Across workers, the entries of `sum` are added and `most` is the maximum. */
 struct counters {
