@@ -38,7 +38,7 @@ $(BUILD)/%.o: $(NATIVE)/%.c $(HEADERS)
 	$(CC) $(FLAGS) -c $< -o $@
 $(BUILD)/fuzz: fuzz.c ../crash/memory.c $(patsubst $(NATIVE)/%.c,$(BUILD)/%.o,$(CORE))
 	$(CC) $(FLAGS) $^ $(LINK) -o $@
-$(BUILD)/images: images.py $(wildcard ../../project/format/v1/*.tar.xz)
+$(BUILD)/images: images.py $(wildcard ../../project/format/v*/*.tar.xz)
 	rm -rf $@
 	$(PYTHON) images.py $(BUILD)
 

@@ -12,7 +12,9 @@ import sys
 import tarfile
 from pathlib import Path
 
-V1 = Path(__file__).resolve().parents[2] / "project/format/v1"
+GOLDEN = Path(__file__).resolve().parents[2] / "project/format"
+# An input selects one of at most 16 images. Those of format 1 exercise the upgrade.
+PACKED = [*GOLDEN.glob("v2/*.tar.xz"), GOLDEN / "v1/later.tar.xz", GOLDEN / "v1/rolled.tar.xz"]
 # 0x20 repair, 0x40 reboot, 0x80 open before editing, 0x10 leave held items in that open
 FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0, 0x90, 0xB0, 0xD0)
 EDIT = 12
@@ -25,8 +27,8 @@ REGRESSIONS = (  # Regression inputs: the core once iterated over a loss of 2**6
 
 def unpack(target: Path) -> int:
     """Unpack each queue and dead-letter queue into its own directory, and return the count."""
-    for packed in V1.glob("*.tar.xz"):
-        name = packed.name.partition(".")[0]
+    for packed in PACKED:
+        name = f"{packed.name.partition('.')[0]}-{packed.parent.name}"
         with tarfile.open(packed) as tar:
             for member in tar.getmembers():
                 source = tar.extractfile(member)
