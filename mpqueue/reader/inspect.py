@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import os
 import struct
+from array import array
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from mpqueue._model import extension, layout, mark
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.control import Liveness, Member, members, read_control
+from mpqueue.reader.control import Control, Liveness, Member, members, read_control
 from mpqueue.reader.files import read_cursor, read_meta, xxh64
 from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, LOST_HELD, TORN, Frame, Source
 from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan, start_after_detached
 from mpqueue.reader.segment import open_segment
+
+# The limit keeps a consumer that moves items constantly from prolonging `items` forever.
+_MOVE_PASSES = 8
 
 
 class Record(NamedTuple):
@@ -90,9 +94,9 @@ class Inspection:
     Use it as a context manager or call `close` to release its file descriptor.
 
     `meta`, `control`, `cursor`, `acks` and `options` are a snapshot taken at construction. Items
-    are read on demand, so items whose segments a running consumer has reclaimed since then are
-    omitted. After `items` is exhausted, `unreadable` is the number of unsettled items that were
-    corrupt or missing.
+    are read on demand, so items that a running consumer has settled since then may be omitted.
+    After `items` is exhausted, `unreadable` is the number of unsettled items that were corrupt or
+    missing.
     """
 
     def __init__(self, path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> None:
@@ -200,11 +204,39 @@ class Inspection:
         Raises:
             OSError: A segment cannot be read.
         """
+        seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
+        for record in self._records(
+            self.scan(settled=not unacked_only), from_seq or 0, unacked_only
+        ):
+            seen.append(hash(record.id))
+            yield record
+        if unacked_only and self.source.control is not None:
+            yield from self._moved_items(self.source.control, from_seq or 0, seen)
+
+    def _moved_items(self, before: Control, from_seq: int, seen: array[int]) -> Iterator[Record]:
+        """Yield the items that the consumer moved to the tail before they could be read."""
+        known: set[int] = set()
+        for _ in range(_MOVE_PASSES):
+            with Inspection(self.path) as later:
+                after = later.source.control
+                if after is None or after.values["moved_items"] == before.values["moved_items"]:
+                    return
+                known = known or set(seen)
+                scan = later.scan()
+                scan.skip_to(layout.position_parts(before.tail["position"])[0])
+                for record in later._records(scan, max(from_seq, before.tail["next_seq"]), True):
+                    if layout.EXT_ORIGIN in record.extension and hash(record.id) not in known:
+                        known.add(hash(record.id))
+                        yield record
+                before = after
+
+    def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[Record]:
+        """Yield the intact items that `scan` finds, and set `unreadable`."""
         segment = None
         unreadable: list[Frame] = []
         try:
-            for frame in self.scan(settled=not unacked_only):
-                if 0 <= frame.seq < (from_seq or 0):
+            for frame in scan:
+                if 0 <= frame.seq < from_seq:
                     continue
                 if frame.kind != ITEM:
                     if frame.kind in (CORRUPT, LOST, LOST_HELD) and frame.unsettled(self.acks):

@@ -81,6 +81,11 @@ class Scan:
             and (self._tail is None or generation <= self._tail[0])
         ]
 
+    def skip_to(self, generation: int) -> None:
+        """Leave out the segments before `generation`. Their items then appear to be lost."""
+        self._detached = [number for number in self._detached if number >= generation]
+        self.generations = [number for number in self.generations if number >= generation]
+
     def __iter__(self) -> Iterator[Frame]:
         """Yield the frames in sequence order, followed by any held items that are missing."""
         acks = self._source.acks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 import time
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -207,6 +208,21 @@ def test_items_settled_during_a_scan_are_not_lost(spool: Path, held: list[Record
         assert view.unreadable == 0
 
 
+@pytest.mark.parametrize("read_first", [0, 3])
+def test_items_moved_during_a_scan_are_read_once(
+    spool: Path, held: list[Record], read_first: int
+) -> None:
+    with inspect(spool) as view:
+        items = view.items()
+        found = list(islice(items, read_first))
+        with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+            for _ in range(4):
+                consumer.requeue(consumer.reserve())
+        assert not {1, 6} & list_segments(spool).keys()
+        found += items
+    assert sorted(record.id for record in found) == sorted(record.id for record in held)
+
+
 def test_a_release_takes_effect_only_when_it_is_committed(spool: Path, held: list[Record]) -> None:
     (spool / "control").unlink()
     cursor = (spool / "cursor").read_bytes()
@@ -221,11 +237,18 @@ def test_a_release_takes_effect_only_when_it_is_committed(spool: Path, held: lis
 
 
 def test_one_flipped_bit_in_a_mark_keeps_the_item_held(spool: Path, held: list[Record]) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        consumer.reserve().nack(HOUR)
+    intact = records(spool)[held[0].body[:8]]
+    assert intact.attempts
+    assert is_delayed(intact)
     segment = spool / layout.segment_name(1)
     for bit in range(64):
         flip(segment, held[0].offset + bit // 8, bit % 8)
         record = records(spool)[held[0].body[:8]]
-        assert (record.attempts, record.due_at) == (1 if bit < 8 else 0, None)
+        assert (record.attempts, record.due_at) == (
+            (intact.attempts, intact.due_at) if bit < 8 else (0, None)
+        )
         flip(segment, held[0].offset + bit // 8, bit % 8)
 
 
