@@ -113,6 +113,8 @@ def test_backup_preserves_everything_except_the_queue_uuid(spool: Path, tmp_path
             consumer.ack_many(held[1::2])
             held[0].nack()
             result = mpqueue.backup(spool, tmp_path / "copy")
+            for item in held[2::2]:  # In the copy, these deliveries count as attempts.
+                item.nack()
         assert (result.items, result.dead_letters) == (len(queue), 1)
         copy = tmp_path / "copy"
         assert result.disk_bytes == sum(f.stat().st_size for f in copy.rglob("*") if f.is_file())
