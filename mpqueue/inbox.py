@@ -7,10 +7,11 @@ acks the item without repeating the effect.
 
 # I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
 # I2  An item is acked only after its marker has been committed.
-# I3  A marker is pruned once its item cannot be redelivered. The item's ack must be durable. All
-#     items that were queued at that time must also be settled, because one may be a moved copy.
+# I3  A marker is pruned once its item cannot be redelivered, so the item's ack must be durable. A
+#     consumer that crashes during a move leaves both the item and its copy. Unless the item was put
+#     after the inbox was created, all items that were queued at its ack must thus be settled too.
 #     Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#     instead kept for `keep` seconds and until their item and all earlier ones are settled.
+#     instead kept for `keep` seconds and until their item is known to be settled.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial.
 
@@ -19,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._sinks import database
@@ -36,6 +37,15 @@ T = TypeVar("T")
 _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
 _INCOMPLETE = -1  # The seq column of a marker whose block has not finished yet.
+
+
+class _Acked(NamedTuple):
+    """An item that was acked since the last prune."""
+
+    key: str
+    seq: int
+    explicit: bool  # The key comes from a `once-id` header.
+    unique: bool  # The queue cannot contain a copy of the item.
 
 
 class Inbox:
@@ -87,7 +97,8 @@ class Inbox:
         self._database = database.wrap(connection)
         self._consumer = consumer
         self._keep = keep
-        self._acked: list[str] = []
+        self._first_new = consumer.queue.stats().next_seq
+        self._acked: list[_Acked] = []
         self._table = self._database.table(table)
         database.require_durable(self._database, allow_weak)
         self._database.create(
@@ -239,8 +250,9 @@ class Inbox:
             self._consumer.ack(item)
         except StaleItem:
             return  # The next delivery will find the marker.
-        if identity(item) == item.id:
-            self._acked.append(item.id)
+        key, name, seq = identity(item), item.id, item.seq
+        original = name.startswith(self._consumer.queue.uuid) and name.endswith(f":{seq}")
+        self._acked.append(_Acked(key, seq, key != name, original and seq >= self._first_new))
 
     def prune(self) -> None:
         """Make all acks durable, and remove the markers that are no longer needed.
@@ -255,11 +267,21 @@ class Inbox:
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
-        acked = [(now.next_seq, queue, key) for key in self._acked]
+        # One slow or delayed item keeps the floor from advancing. Markers that need not wait for
+        # it get a bound of 0, so that they do not accumulate in the meantime.
+        acked = [
+            (0 if each.unique else now.next_seq, queue, each.key)
+            for each in self._acked
+            if not each.explicit
+        ]
+        explicit = [(queue, each.key, each.seq) for each in self._acked if each.explicit]
         with self._database.transaction():
             if acked:
                 sql = f"UPDATE {table} SET settled_below = ? WHERE queue = ? AND id = ?"
                 self._database.run_many(sql, acked)
+            if explicit:
+                sql = f"UPDATE {table} SET seq = 0 WHERE queue = ? AND id = ? AND seq = ?"
+                self._database.run_many(sql, explicit)
             deleted = self._database.run(
                 f"DELETE FROM {table} WHERE queue = ? AND settled_below <= ?", [queue, now.floor]
             )

@@ -252,6 +252,23 @@ def test_inbox_rows_are_pruned_after_all_items_queued_at_the_time_are_acked(
     assert inbox.pruned == 3
 
 
+def test_a_delayed_item_does_not_make_inbox_rows_accumulate(
+    backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 1e10
+    monkeypatch.setattr(module.time, "time", lambda: now)
+    connection = backend.connect()
+    q.put(b"0", delay=3600)
+    with q.consumer() as c, Inbox(connection, c, keep=100) as inbox:
+        q.put(b"1")
+        q.put(b"2", headers={"once-id": "two"})
+        assert _drain(connection, c, inbox) == [True, True]
+        inbox.prune()
+        assert backend.count("mpqueue_inbox") == 1
+        now += 101
+    assert backend.count("mpqueue_inbox") == 0
+
+
 def test_inbox_rows_are_kept_if_the_checkpoint_fails(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
