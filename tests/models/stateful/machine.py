@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 import mpqueue
-from model import HELD, READY, SETTLED, Model
+from model import IN_FLIGHT, READY, SETTLED, Model
 
-SEGMENT, WINDOW = 1 << 16, 64
+SEGMENT = 1 << 16
 
 SIZES = st.sampled_from([0, 1, 47, 100, 1000, 9000, 30000, 70000])
 MANY = st.one_of(
     st.lists(st.sampled_from([0, 1, 100, 1500, 12000]), min_size=1, max_size=12),
-    st.integers(13, 80).map(lambda number: [number % 5] * number),  # beyond the ack window
+    st.integers(13, 80).map(lambda number: [number % 5] * number),
 )
 FEW = st.integers(1, 60)
 
@@ -38,11 +38,11 @@ class Machine(RuleBasedStateMachine):
         os.environ["MPQ_BOOT_ID"] = "boot-0"
         self.queue: mpqueue.Queue | None = None
         self.consumer: mpqueue.Consumer | None = None
-        self.held: dict[int, mpqueue.Item] = {}
+        self.in_flight: dict[int, mpqueue.Item] = {}
         self.stale: list[mpqueue.Item] = []
         self.peer: subprocess.Popen[str] | None = None
         self.peer_consumes = False
-        self.peer_held: list[int] = []
+        self.peer_in_flight: list[int] = []
         # After a producer is killed, its items may stay invisible until the consumer flushes.
         self.may_need_flush = False
         self.counts_uncertain = (
@@ -103,15 +103,15 @@ class Machine(RuleBasedStateMachine):
         self.model.deliver(item.seq, item.body, item.attempts)
         assert item.id.split(":")[0] == self.q.uuid
         assert item.headers == {}
-        self.held[item.seq] = item
+        self.in_flight[item.seq] = item
 
     def pick(self, data: st.DataObject) -> mpqueue.Item:
-        return self.held[data.draw(st.sampled_from(sorted(self.held)))]
+        return self.in_flight[data.draw(st.sampled_from(sorted(self.in_flight)))]
 
     def settled(self, seqs: list[int]) -> None:
         for seq in seqs:
             self.model.settle(seq)
-            del self.held[seq]
+            del self.in_flight[seq]
         self.dirty = self.dirty or bool(seqs)
         if self.durability == "sync":
             self.persisted()
@@ -125,16 +125,15 @@ class Machine(RuleBasedStateMachine):
 
     @initialize(
         durability=st.sampled_from(["none", "interval", "group", "sync"]),
-        segments=st.integers(4, 6),
+        segments=st.integers(4, 8),
         keep=st.integers(0, 2),
         capacity=st.sampled_from([None, None, 40]),
     )
     def create(self, durability: str, segments: int, keep: int, capacity: int | None) -> None:
         self.durability = durability
-        self.model = Model(SEGMENT, WINDOW, capacity)
+        self.model = Model(SEGMENT, capacity)
         self.open(
             segment_size=SEGMENT,
-            ack_window=WINDOW,
             max_segments=segments,
             keep_segments=keep,
             capacity=capacity,
@@ -156,8 +155,8 @@ class Machine(RuleBasedStateMachine):
 
     def forget_consumer(self) -> None:
         if self.consumer is not None:
-            self.model.make_ready(list(self.held), nacked=False)
-            self.held.clear()
+            self.model.make_ready(list(self.in_flight), nacked=False)
+            self.in_flight.clear()
             self.stale.clear()
             self.persisted()
             self.consumer = None
@@ -275,7 +274,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.consumer is not None)
     @rule()
     def close_consumer(self) -> None:
-        items = list(self.held.values())
+        items = list(self.in_flight.values())
         self.c.close()
         self.forget_consumer()
         for item in items:
@@ -314,7 +313,7 @@ class Machine(RuleBasedStateMachine):
                 assert self.c.wait(0) == bool(due)
         except mpqueue.Sealed:
             assert self.model.sealed
-            assert not self.model.seqs(READY, HELD)
+            assert not self.model.seqs(READY, IN_FLIGHT)
 
     @precondition(lambda self: self.consumer is not None)
     @rule(number=FEW, max_bytes=st.sampled_from([None, None, 1, 1500, 40000]))
@@ -332,14 +331,14 @@ class Machine(RuleBasedStateMachine):
             items = self.c.reserve_many(number, max_bytes=max_bytes, timeout=self.timeout(due))
         except mpqueue.Sealed:
             assert self.model.sealed
-            assert not self.model.seqs(READY, HELD)
+            assert not self.model.seqs(READY, IN_FLIGHT)
             return
         seqs = [item.seq for item in items]
         for item in items:
             self.received(item)
         assert seqs == (expected[: max(len(seqs), 1)] if self.may_need_flush else expected)
 
-    @precondition(lambda self: self.held)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data(), durable=st.booleans())
     def ack(self, data: st.DataObject, durable: bool) -> None:
         item = self.pick(data)
@@ -350,15 +349,17 @@ class Machine(RuleBasedStateMachine):
         if durable:
             self.persisted()
 
-    @precondition(lambda self: self.held)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data())
     def ack_many(self, data: st.DataObject) -> None:
-        chosen = data.draw(st.lists(st.sampled_from(sorted(self.held)), unique=True, min_size=1))
-        items = [self.held[seq] for seq in chosen]
+        chosen = data.draw(
+            st.lists(st.sampled_from(sorted(self.in_flight)), unique=True, min_size=1)
+        )
+        items = [self.in_flight[seq] for seq in chosen]
         stale = [
             item
             for item in self.stale
-            if item.seq not in chosen and self.model.entries[item.seq].state in (READY, HELD)
+            if item.seq not in chosen and self.model.entries[item.seq].state in (READY, IN_FLIGHT)
         ][:1]
         if stale:
             with pytest.raises(mpqueue.StaleItem):
@@ -367,20 +368,20 @@ class Machine(RuleBasedStateMachine):
             self.c.ack_many(items)
         self.settled(chosen)
 
-    @precondition(lambda self: self.held)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data())
     def ack_up_to(self, data: st.DataObject) -> None:
-        bound = data.draw(st.sampled_from(sorted(self.held))) + data.draw(st.integers(0, 1))
+        bound = data.draw(st.sampled_from(sorted(self.in_flight))) + data.draw(st.integers(0, 1))
         with pytest.raises(mpqueue.OutOfRange):
             self.c.ack_up_to(self.model.next_seq + 1)
-        below = [seq for seq in self.held if seq < bound]
-        passed = [self.held[seq] for seq in below]
+        below = [seq for seq in self.in_flight if seq < bound]
+        passed = [self.in_flight[seq] for seq in below]
         assert self.c.ack_up_to(bound) == len(below)
         self.settled(below)
         for item in passed:
             item.ack()
 
-    @precondition(lambda self: self.held)
+    @precondition(lambda self: self.in_flight)
     @rule(data=st.data(), how=st.sampled_from(["nack", "drop", "with"]))
     def nack(self, data: st.DataObject, how: str) -> None:
         item = self.pick(data)
@@ -392,7 +393,7 @@ class Machine(RuleBasedStateMachine):
                 raise KeyError
             self.stale.append(item)
         self.model.make_ready([item.seq])
-        del self.held[item.seq]
+        del self.in_flight[item.seq]
         if how == "drop":
             with pytest.warns(RuntimeWarning, match="dropped without ack"):
                 del item
@@ -403,7 +404,7 @@ class Machine(RuleBasedStateMachine):
         item = data.draw(st.sampled_from(self.stale))
         if self.model.entries[item.seq].state == SETTLED:
             # A later delivery or a skip settled the item. The ack may succeed, because the consumer
-            # no longer tracks deliveries below both the ack floor and an ack_up_to() bound.
+            # no longer tracks deliveries below both the window start and an ack_up_to() bound.
             with contextlib.suppress(mpqueue.StaleItem):
                 item.ack()
         else:
@@ -413,13 +414,28 @@ class Machine(RuleBasedStateMachine):
             item.nack()
 
     @precondition(lambda self: self.consumer is not None)
+    @rule(number=st.integers(3, 12))
+    def overtake(self, number: int) -> None:
+        """Let segments of new items pass the items in flight, which makes those items held."""
+        for _ in range(number):
+            first = self.model.next_seq
+            self.put_one(30000, "nowait")
+            while due := self.model.deliverable():
+                item = self.c.reserve(self.timeout(due))
+                assert item is not None, f"seq {due[0]} is ready but was not delivered"
+                self.received(item)
+                if item.seq >= first:
+                    item.ack()
+                    self.settled([item.seq])
+
+    @precondition(lambda self: self.consumer is not None)
     @rule()
     def rewind(self) -> None:
         number, _ = self.c.rewind()
-        assert number == len(self.held)
-        self.model.make_ready(list(self.held))
-        self.stale += self.held.values()
-        self.held.clear()
+        assert number == len(self.in_flight)
+        self.model.make_ready(list(self.in_flight))
+        self.stale += self.in_flight.values()
+        self.in_flight.clear()
 
     # ---- Administration
 

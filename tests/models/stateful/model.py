@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-READY, HELD, SETTLED, GAP = "ready", "held", "settled", "gap"
+READY, IN_FLIGHT, SETTLED, GAP = "ready", "in flight", "settled", "gap"
 FRAME = 48
 MAX_BATCH = 4096
 
@@ -25,7 +25,7 @@ class Entry:
     """One item or gap. `low` and `high` bound its attempt count, which a crash makes uncertain."""
 
     body: bytes
-    state: Literal["ready", "held", "settled", "gap"] = READY
+    state: Literal["ready", "in flight", "settled", "gap"] = READY
     low: int = 0
     high: int = 0
     how: str = ""  # how the entry was settled: "acked", "skipped" or "gaps"
@@ -36,7 +36,6 @@ class Model:
     """The expected items and counters. Methods raise AssertionError if the queue deviates."""
 
     segment_size: int
-    ack_window: int
     capacity: int | None = None
     max_bytes: int | None = None
     sealed: bool = False
@@ -57,17 +56,18 @@ class Model:
 
     def unsettled(self) -> list[int]:
         """Return the sequence numbers that count toward the queue depth."""
-        return self.seqs(READY, HELD, GAP)
+        return self.seqs(READY, IN_FLIGHT, GAP)
 
     def backlog(self) -> int:
         """Return the total size in bytes of the unsettled frames."""
         return sum(extent(len(self.entries[seq].body)) for seq in self.unsettled())
 
     def deliverable(self) -> list[int]:
-        """Return the sequence numbers that reserve() would deliver, in order, with no acks."""
-        floor = min(self.unsettled(), default=self.next_seq)
-        words = self.ack_window // 32
-        return [seq for seq in self.seqs(READY) if seq // 32 - floor // 32 < words]
+        """Return the sequence numbers that reserve() must deliver, in order.
+
+        Every ready item is deliverable, whatever the state of the other items.
+        """
+        return self.seqs(READY)
 
     # ---- putting
 
@@ -121,7 +121,7 @@ class Model:
         assert entry.low < attempts <= entry.high + 1, (
             f"seq {seq} has attempts={attempts}, {entry.low + 1}..{entry.high + 1} expected"
         )
-        entry.state, entry.low, entry.high = HELD, attempts, attempts
+        entry.state, entry.low, entry.high = IN_FLIGHT, attempts, attempts
         self.count["delivered"] += 1
         self.count["redelivered"] += attempts > 1
 
@@ -136,7 +136,7 @@ class Model:
     def make_ready(self, seqs: Iterable[int], nacked: bool = True) -> None:
         """Make in-flight items ready again after a nack, a rewind or the consumer's exit."""
         for seq in seqs:
-            assert self.entries[seq].state == HELD
+            assert self.entries[seq].state == IN_FLIGHT
             self.entries[seq].state = READY
             self.count["nacked"] += nacked
 
@@ -149,8 +149,10 @@ class Model:
         assert number == self.count["gaps"] + len(new), f"unexpected gap count: {number}"
         for seq in new:
             self.settle(seq, "gaps")
-        gaps, held = self.seqs(GAP), self.seqs(HELD)
-        assert not (gaps and held and gaps[0] < held[-1]), "a delivery skipped an unsettled gap"
+        gaps, in_flight = self.seqs(GAP), self.seqs(IN_FLIGHT)
+        assert not (gaps and in_flight and gaps[0] < in_flight[-1]), (
+            "a delivery skipped an unsettled gap"
+        )
 
     def power_cut(
         self, pending: set[int], gaps: int, gaps_counted: int, counts_uncertain: bool
@@ -183,7 +185,7 @@ class Model:
 
     def stats(self) -> dict[str, int]:
         """Return the expected value of each Stats field."""
-        depth, held = len(self.unsettled()), len(self.seqs(HELD))
+        depth, in_flight = len(self.unsettled()), len(self.seqs(IN_FLIGHT))
         settled = len(self.entries) - depth
         return {
             "items_enqueued": len(self.entries),
@@ -198,8 +200,8 @@ class Model:
             "claim_gaps": self.count["gaps"],
             "depth": depth,
             "backlog_bytes": self.backlog(),
-            "reserved_items": held,
-            "ready_items": depth - held,
+            "reserved_items": in_flight,
+            "ready_items": depth - in_flight,
             "next_seq": self.next_seq,
             "sealed": self.sealed,
             "lost_items": 0,

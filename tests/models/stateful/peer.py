@@ -25,7 +25,7 @@ class Peer:
     def __init__(self, path: str) -> None:
         self.queue = mpqueue.Queue(path, create=False)
         self.consumer: mpqueue.Consumer | None = None
-        self.held: dict[int, mpqueue.Item] = {}
+        self.in_flight: dict[int, mpqueue.Item] = {}
 
     def send(self, *message: object) -> None:
         """Write one JSON line to the parent in a single system call."""
@@ -42,12 +42,12 @@ class Peer:
     def reserve(self, number: int) -> None:
         assert self.consumer is not None
         items = self.consumer.reserve_many(number, timeout=0)
-        self.held.update((item.seq, item) for item in items)
+        self.in_flight.update((item.seq, item) for item in items)
         self.send("ok", [(item.seq, item.body.decode(), item.attempts) for item in items])
 
     def ack(self, seqs: list[int]) -> None:
         assert self.consumer is not None
-        self.consumer.ack_many([self.held.pop(seq) for seq in seqs])
+        self.consumer.ack_many([self.in_flight.pop(seq) for seq in seqs])
         self.send("ok")
 
     def stream_put(self, stream: int, sizes: list[int]) -> None:

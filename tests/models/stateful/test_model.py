@@ -1,6 +1,6 @@
 """Test that random sequences of API calls behave as model.py predicts.
 
-A Hypothesis state machine drives a queue with small segments and a small ack window. It simulates
+A Hypothesis state machine drives a queue with a few small segments. It simulates
 reboots and kills a peer process that is putting, consuming or holding items. Results and counters
 are compared after every step. After a kill, mpqueue.reader determines whether the interrupted put
 took effect.
@@ -32,7 +32,7 @@ from hypothesis.stateful import invariant, precondition, rule, run_state_machine
 
 import mpqueue
 from machine import FEW, MANY, Machine
-from model import GAP, HELD, READY
+from model import GAP, IN_FLIGHT, READY
 from mpqueue._core import semaphore
 from mpqueue.reader import control as reader_control
 from peer import body_of
@@ -102,22 +102,22 @@ class TwoProcesses(Machine):
         answer = self.receive()
         if answer[0] == "error":
             assert self.model.sealed
-            assert not self.model.seqs(READY, HELD)
+            assert not self.model.seqs(READY, IN_FLIGHT)
             return
         for seq, body, attempts in answer[1]:
             self.model.deliver(seq, body.encode(), attempts)
-            self.peer_held.append(seq)
+            self.peer_in_flight.append(seq)
         assert self.may_need_flush or len(answer[1]) == number or not self.model.deliverable()
 
-    @precondition(lambda self: self.peer_held)
+    @precondition(lambda self: self.peer_in_flight)
     @rule(data=st.data())
     def peer_acks(self, data: st.DataObject) -> None:
-        chosen = data.draw(st.lists(st.sampled_from(self.peer_held), unique=True, min_size=1))
+        chosen = data.draw(st.lists(st.sampled_from(self.peer_in_flight), unique=True, min_size=1))
         self.send("ack", chosen)
         assert self.receive() == ["ok"]
         for seq in chosen:
             self.model.settle(seq)
-            self.peer_held.remove(seq)
+            self.peer_in_flight.remove(seq)
 
     @precondition(lambda self: self.peer is not None)
     @rule()
@@ -151,8 +151,8 @@ class TwoProcesses(Machine):
         return messages, self.peer.wait()
 
     def peer_is_gone(self) -> None:
-        self.model.make_ready(self.peer_held, nacked=False)
-        self.peer_held.clear()
+        self.model.make_ready(self.peer_in_flight, nacked=False)
+        self.peer_in_flight.clear()
         self.counts_uncertain |= self.peer_consumes
         self.peer_consumes = False
         self.peer = None
@@ -211,17 +211,17 @@ class TwoProcesses(Machine):
         for message in messages:
             if message[0] == "d":
                 self.model.deliver(message[1], message[2].encode(), message[3])
-                self.peer_held.append(message[1])
+                self.peer_in_flight.append(message[1])
             elif message[0] == "k":
                 self.model.settle(message[1])
-                self.peer_held.remove(message[1])
+                self.peer_in_flight.remove(message[1])
         ended = messages[-1][0] not in ("d", "k")
         stats, count = self.q.stats(), self.model.count
         acked = stats.items_acked - count["acked"]
         assert acked in ((0, 1) if messages[-1][0] == "d" else (0,))
         if acked:
             self.model.settle(messages[-1][1])
-            self.peer_held.remove(messages[-1][1])
+            self.peer_in_flight.remove(messages[-1][1])
         # The peer may have died partway through counting a delivery. It updates the counters in the
         # order attempts, delivered, redelivered.
         due = self.model.deliverable()
@@ -247,12 +247,9 @@ class TwoProcesses(Machine):
         self.model.gaps_settled(stats.claim_gaps)
         found = {name: getattr(stats, name) for name in self.model.stats()}
         expected = self.model.stats()
-        if self.peer_consumes is False and self.consumer is None:
-            # A killed consumer's in-flight count remains until another consumer opens.
-            found["reserved_items"] = expected["reserved_items"]
-            found["ready_items"] = expected["ready_items"]
         assert found == expected
         assert len(self.q) == expected["depth"]
+        assert (self.q.qsize(), stats.scheduled_items) == (expected["ready_items"], 0)
         assert stats.floor <= min(self.model.unsettled(), default=self.model.next_seq)
 
     def teardown(self) -> None:
@@ -276,8 +273,8 @@ class TwoProcesses(Machine):
         if self.consumer is None:
             self.take_role()
         self.reader_agrees()
-        self.c.ack_many(self.held.values())
-        self.settled(list(self.held))
+        self.c.ack_many(self.in_flight.values())
+        self.settled(list(self.in_flight))
         while due := self.model.deliverable():
             item = self.c.reserve(self.timeout(due))
             assert item is not None
@@ -301,7 +298,7 @@ class TwoProcesses(Machine):
         assert report.counts.backlog_bytes == self.model.backlog()
         with mpqueue.inspect(self.path) as view:
             items = {record.seq: record.body for record in view.items()}
-        expected = self.model.seqs(READY, HELD)
+        expected = self.model.seqs(READY, IN_FLIGHT)
         assert items == {seq: self.model.entries[seq].body for seq in expected}
 
     def clean_up(self) -> None:
@@ -312,7 +309,7 @@ class TwoProcesses(Machine):
             self.q.close()
         if self._semaphore_name:
             semaphore.unlink(self._semaphore_name)
-        self.held.clear()
+        self.in_flight.clear()
         self.stale.clear()
         shutil.rmtree(self.directory)
 

@@ -1,7 +1,9 @@
 """Test delays, retries, dead letters and deduplication against a model keyed by item id.
 
 After any sequence of operations, each item must exist once, be delivered only when due, and keep
-its id, headers and attempt count. Delays either expire immediately or outlast the test.
+its id, headers and attempt count. A ready item must be delivered on request, and the counts of ready
+and delayed items must be exact. Delays either expire immediately or outlast the test. The queue has
+a few small segments, so that items are held and segments are detached and compacted.
 
 A crash is simulated by copying the files of the open queue. Items acked since the last cursor write
 may then be redelivered, and items moved since that write may be duplicated.
@@ -14,19 +16,30 @@ import itertools
 import os
 import shutil
 import tempfile
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import mpqueue
 
 HOURS = 3600.0
 SOON = 1e-9
-READY, HELD, DELAYED, PARKED, DEAD, DONE = "ready", "held", "delayed", "parked", "dead", "done"
+SEGMENTS = 8
+MARK_TICK = 0.068  # The stored due time of a retry is rounded up by less than this.
+READY, IN_FLIGHT, DELAYED, PARKED, DEAD, DONE = (
+    "ready",
+    "in flight",
+    "delayed",
+    "parked",
+    "dead",
+    "done",
+)
 HOW = ("ack", "soon", "hours", "requeue", "park", "dead", "expire", "nack")
 
 
@@ -53,13 +66,15 @@ class RetryMachine(RuleBasedStateMachine):
         self.directory = Path(tempfile.mkdtemp(prefix="mpq-moving-"))
         self.numbers = itertools.count()
         self.boots = 0
+        self.exact = True  # False once a crash has undone a settlement or duplicated an item.
+        self.all_due_at = 0.0  # From this time on, the stored due time of each ready item is past.
         os.environ["MPQ_BOOT_ID"] = "moving-0"
         self.items = {}
-        self.held: dict[str, mpqueue.Item] = {}
+        self.in_flight: dict[str, mpqueue.Item] = {}
         self.path = self.directory / "0"
         self.open(
             segment_size=1 << 16,
-            ack_window=128,
+            max_segments=SEGMENTS,
             durability=durability,
             key_window=1 << 16,
             lease_timeout=HOURS,
@@ -67,7 +82,12 @@ class RetryMachine(RuleBasedStateMachine):
 
     def open(self, **options: object) -> None:
         self.q = mpqueue.Queue(self.path, **options)
+        self.observer = mpqueue.Queue(self.path)
         self.c = self.q.consumer()
+
+    def close(self) -> None:
+        self.observer.close()
+        self.q.close()
 
     def teardown(self) -> None:
         if not hasattr(self, "q"):
@@ -75,22 +95,23 @@ class RetryMachine(RuleBasedStateMachine):
         try:
             self.drain()
         finally:
-            self.q.close()
+            self.close()
             mpqueue.destroy(self.path)
             shutil.rmtree(self.directory)
             del os.environ["MPQ_BOOT_ID"]
 
     def drain(self) -> None:
         """Check that no item is missing and that delayed items are still in the queue."""
-        self.c.ack_many(self.held.values())
-        for name in list(self.held):
+        self.c.ack_many(self.in_flight.values())
+        for name in list(self.in_flight):
             self.settle(name, DONE)
         while (item := self.c.reserve(timeout=0)) is not None:
             self.received(item)
             item.ack()
-            if item.id in self.held:
+            if item.id in self.in_flight:
                 self.settle(item.id, DONE)
         assert not self.states(READY)
+        assert not self.exact or self.stored() == self.expected()
         doubled = sum(known.may_reappear for known in self.items.values())
         assert len(self.states(DELAYED)) <= len(self.q) <= len(self.states(DELAYED)) + doubled
         letters = {letter.id: letter for letter in self.q.dead}
@@ -99,10 +120,39 @@ class RetryMachine(RuleBasedStateMachine):
             assert letters[name].reason == "broken"
             assert letters[name].headers == {"n": self.items[name].body.decode()}
 
-    @property
-    def exact(self) -> bool:
-        """Whether deliveries are predictable. After a crash, the ack window can block items."""
-        return self.boots == 0
+    def wait_for_stored_delays(self) -> None:
+        time.sleep(max(0.0, self.all_due_at - time.time()))
+
+    def stored(self) -> list[tuple[str, bool]]:
+        """Return the id of each item in the files, and whether the item is delayed."""
+        with mpqueue.inspect(self.path) as view:
+            later = time.time() + HOURS / 2
+            return sorted((record.id, (record.due_at or 0) > later) for record in view.items())
+
+    def expected(self) -> list[tuple[str, bool]]:
+        names = self.states(READY, IN_FLIGHT, DELAYED)
+        return sorted((name, self.items[name].state == DELAYED) for name in names)
+
+    @invariant()
+    def counts_are_exact(self) -> None:
+        if not self.exact:
+            return
+        expected = [len(self.states(state)) for state in (READY, IN_FLIGHT, DELAYED)]
+        for handle in (self.q, self.observer):
+            now = handle.stats()
+            assert [now.ready_items, now.reserved_items, now.scheduled_items] == expected
+
+    def with_space(self, call: Callable[[], object]) -> bool:
+        """Make a call that needs space. Return False if the queue has a reason to be full."""
+        for _ in range(2 * SEGMENTS):
+            with contextlib.suppress(mpqueue.Full):
+                call()
+                return True
+            self.c.wait(0.001)  # A consumer that waits for items also compacts segments.
+            self.c.checkpoint()
+        # Only delayed items can be moved. Each other item may keep a segment in use.
+        assert not self.exact or len(self.states(READY, IN_FLIGHT)) >= SEGMENTS // 4
+        return False
 
     def states(self, *states: str) -> list[str]:
         return [name for name, item in self.items.items() if item.state in states]
@@ -111,20 +161,37 @@ class RetryMachine(RuleBasedStateMachine):
         """Record that an item is no longer in flight."""
         self.items[name].state = state
         self.items[name].may_reappear = True
-        del self.held[name]
+        del self.in_flight[name]
 
     @rule(delay=st.sampled_from([None, SOON, HOURS]), number=st.integers(1, 4))
     def put(self, delay: float | None, number: int) -> None:
-        epoch = self.q.stats().epoch
         for _ in range(number):
-            body = b"%d" % next(self.numbers)
-            try:
-                seq = self.q.put(body, False, delay=delay, key=body, headers={"n": body.decode()})
-            except mpqueue.Full:
-                assert len(self.states(DELAYED, READY, HELD)) >= 64, "Full was raised too early"
+            self.put_one(delay, 0)
+
+    def put_one(self, delay: float | None, size: int) -> str | None:
+        """Put an item and return its id, or None if the queue is full."""
+        key = b"%d" % next(self.numbers)
+        body, seqs = key.ljust(size), []
+        options = {"delay": delay, "key": key, "headers": {"n": key.decode()}}
+        if not self.with_space(lambda: seqs.append(self.q.put(body, False, **options))):
+            return None
+        name = f"{self.q.uuid}:{self.q.stats().epoch}:{seqs[0]}"
+        self.items[name] = ExpectedItem(key, seqs[0], DELAYED if delay == HOURS else READY)
+        return name
+
+    @rule(number=st.integers(2, 16), every=st.sampled_from([2, 3, 99]))
+    def overtake(self, number: int, every: int) -> None:
+        """Let segments of ordinary items pass, and scatter delayed items among them."""
+        for count in range(1, number + 1):
+            if count % every == 0:
+                self.put_one(HOURS, 0)
+            if (name := self.put_one(None, 28_000)) is None:
                 return
-            state = DELAYED if delay == HOURS else READY
-            self.items[f"{self.q.uuid}:{epoch}:{seq}"] = ExpectedItem(body, seq, state)
+            while name not in self.in_flight:
+                item = self.c.reserve(timeout=0)
+                assert item is not None, f"{name} is ready but was not delivered"
+                self.received(item)
+            self.settle_one(name, "ack")
 
     @precondition(lambda self: self.items)
     @rule(data=st.data())
@@ -137,39 +204,40 @@ class RetryMachine(RuleBasedStateMachine):
 
     def received(self, item: mpqueue.Item) -> None:
         known = self.items[item.id]
-        assert item.body == item.key == known.body
+        assert item.body.rstrip() == item.key == known.body
         assert item.headers == {"n": known.body.decode()}
-        if item.id in self.held:  # a duplicate left by a crash
+        if item.id in self.in_flight:  # a duplicate left by a crash
             assert known.may_reappear
             item.ack()
             return
         assert known.state == READY or known.may_reappear
         assert known.attempts is None or known.may_reappear or item.attempts == known.attempts + 1
         known.attempts = item.attempts
-        known.state = HELD
-        self.held[item.id] = item
+        known.state = IN_FLIGHT
+        self.in_flight[item.id] = item
 
     @rule(number=st.integers(1, 5))
     def reserve(self, number: int) -> None:
         ready = len(self.states(READY))
         items = self.c.reserve_many(number, timeout=0)
-        if self.exact:
-            assert len(items) == min(number, ready)
+        assert len(items) >= min(number, ready), "a ready item was not delivered"
+        assert not self.exact or len(items) == min(number, ready)
         for item in items:
             self.received(item)
 
-    @precondition(lambda self: self.held)
+    @precondition(lambda self: self.in_flight)
     @rule(how=st.lists(st.sampled_from(HOW), min_size=1, max_size=6))
     def settle_some(self, how: list[str]) -> None:
-        for name, act in zip(list(self.held), how, strict=False):
+        for name, act in zip(list(self.in_flight), how, strict=False):
             self.settle_one(name, act)
 
     def settle_one(self, name: str, how: str) -> None:
-        item = self.held[name]
+        item = self.in_flight[name]
         if how == "ack":
             item.ack()
         elif how == "requeue":
-            self.c.requeue(item)
+            if not self.with_space(lambda: self.c.requeue(item)):
+                return
         elif how == "park":
             self.c.park(item)
         elif how == "dead":
@@ -178,6 +246,8 @@ class RetryMachine(RuleBasedStateMachine):
             item.extend_lease(0)
         else:
             item.nack({"soon": SOON, "hours": HOURS, "nack": 0}[how])
+        if how == "soon":
+            self.all_due_at = time.time() + MARK_TICK
         after = {"ack": DONE, "hours": DELAYED, "park": PARKED, "dead": DEAD}.get(how, READY)
         self.settle(name, after)
         if how == "expire":  # Lease deadlines are rounded up, so the lease may still be valid.
@@ -191,10 +261,11 @@ class RetryMachine(RuleBasedStateMachine):
     def redrive(self, data: st.DataObject) -> None:
         name = data.draw(st.sampled_from(sorted(self.states(PARKED, DEAD))))
         known = self.items[name]
-        if known.state == PARKED:
-            assert self.c.unpark([name]) == 1
-        else:
-            assert self.q.dead.redrive([name]) == 1
+        move, moved = self.c.unpark if known.state == PARKED else self.q.dead.redrive, []
+        if not self.with_space(lambda: moved.append(move([name]))):
+            return
+        assert moved == [1]
+        if known.state == DEAD:
             known.attempts = 0
         known.state = READY
 
@@ -224,6 +295,27 @@ class RetryMachine(RuleBasedStateMachine):
             self.items[name].state = DONE
             self.items[name].may_reappear = True
 
+    @rule()
+    def restart_consumer(self) -> None:
+        self.c.close()
+        for name in list(self.in_flight):
+            self.items[name].state = READY
+            del self.in_flight[name]
+        self.wait_for_stored_delays()
+        self.counts_are_exact()
+        self.c = self.q.consumer()
+
+    def copy_files(self, to: Path) -> None:
+        """Copy the queue while the consumer's background thread does not change the files."""
+        while True:
+            before = self.q.stats()
+            with contextlib.suppress(shutil.Error):
+                shutil.copytree(self.path, to)
+                after = self.q.stats()
+                if (after.cursor_writes, after.segments) == (before.cursor_writes, before.segments):
+                    return
+            shutil.rmtree(to)
+
     @precondition(lambda self: len(self.items) > 8 * (self.boots + 1))
     @rule(clean=st.booleans())
     def reboot(self, clean: bool) -> None:
@@ -231,24 +323,31 @@ class RetryMachine(RuleBasedStateMachine):
         self.boots += 1
         after = self.directory / str(self.boots)
         if clean:
-            self.q.close()
-        shutil.copytree(self.path, after)
-        self.q.close()
+            self.close()
+        self.copy_files(after)
+        self.close()
         mpqueue.destroy(self.path)
         os.environ["MPQ_BOOT_ID"] = f"moving-{self.boots}"
-        for name in list(self.held):
+        for name in list(self.in_flight):
             self.settle(name, READY)
         for known in self.items.values():
             known.attempts = None
         self.path = after
+        self.wait_for_stored_delays()
         self.open()
+        if self.exact and self.stored() != self.expected():
+            assert not clean
+            self.exact = False
+        if not self.exact:  # Compaction may have copied any delayed item.
+            for name in self.states(DELAYED):
+                self.items[name].may_reappear = True
         assert self.q.stats().lost_items == 0
         if clean:
             assert len(self.q) >= len(self.states(READY, DELAYED))
 
 
 RetryMachine.TestCase.settings = settings(
-    max_examples=40,
+    max_examples=int(os.environ.get("MPQ_MODEL_EXAMPLES", "25")),
     stateful_step_count=30,
     deadline=None,
     suppress_health_check=list(HealthCheck),
