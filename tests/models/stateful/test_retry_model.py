@@ -1,9 +1,9 @@
 """Test delays, retries, dead letters and deduplication against a model keyed by item id.
 
 After any sequence of operations, each item must exist once, be delivered only when due, and keep
-its id, headers and attempt count. A ready item must be delivered on request, and the counts of ready
-and delayed items must be exact. Delays either expire immediately or outlast the test. The queue has
-a few small segments, so that items are held and segments are detached and compacted.
+its id, headers and attempt count. A ready item must be delivered on request, and the counts of
+ready and delayed items must be exact. Delays either expire immediately or outlast the test. The
+queue has a few small segments, so that items are held and segments are detached and compacted.
 
 A crash is simulated by copying the files of the open queue. Items acked since the last cursor write
 may then be redelivered, and items moved since that write may be duplicated.
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -347,10 +347,11 @@ class RetryMachine(RuleBasedStateMachine):
 
 
 RetryMachine.TestCase.settings = settings(
-    max_examples=int(os.environ.get("MPQ_MODEL_EXAMPLES", "25")),
+    max_examples=25,
     stateful_step_count=30,
     deadline=None,
     suppress_health_check=list(HealthCheck),
     print_blob=True,
+    phases=[Phase.generate],  # Shrinking is off because background flushes are not reproducible.
 )
 test_retries_match_the_model = RetryMachine.TestCase
