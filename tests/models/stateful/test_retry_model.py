@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -27,6 +28,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import mpqueue
+from mpqueue.reader import control
 
 HOURS = 3600.0
 SOON = 1e-9
@@ -125,7 +127,8 @@ class RetryMachine(RuleBasedStateMachine):
 
     def stored(self) -> list[tuple[str, bool]]:
         """Return the id of each item in the files, and whether the item is delayed."""
-        with mpqueue.inspect(self.path) as view:
+        same_boot = mock.patch.object(control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
+        with same_boot, mpqueue.inspect(self.path) as view:
             later = time.time() + HOURS / 2
             return sorted((record.id, (record.due_at or 0) > later) for record in view.items())
 
@@ -253,6 +256,7 @@ class RetryMachine(RuleBasedStateMachine):
         if how == "expire":  # Lease deadlines are rounded up, so the lease may still be valid.
             with contextlib.suppress(mpqueue.StaleItem):
                 item.nack(0)
+            self.c.next_delay()  # An expired lease is counted once the consumer looks for items.
         with pytest.raises(mpqueue.StaleItem):
             item.nack()
 
