@@ -249,6 +249,34 @@ def test_backup_retries_if_segments_are_deleted_before_it_locks_them(
     assert bodies(tmp_path / "copy") == [b"%d" % number * 5000 for number in range(40, 50)]
 
 
+def test_backup_retries_if_a_newly_detached_segment_is_deleted(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, **SMALL, keep_segments=0) as queue, queue.consumer() as consumer:
+        queue.put(b"held")
+        item = consumer.reserve()
+
+        def hold_then_settle(*args: Any) -> Any:
+            monkeypatch.undo()
+            for _ in range(5):
+                queue.put(bytes(40_000))
+                consumer.reserve().ack()
+            for _ in range(2):  # Reclamation waits for both cursor slots.
+                consumer.checkpoint()
+            control = backup.read_control(*args)
+            assert control is not None
+            assert control.consumer["held_items"] == 1
+            assert control.values["oldest_generation"] > 1
+            item.ack()
+            consumer.close()
+            assert not (spool / layout.segment_name(1)).exists()
+            return control
+
+        monkeypatch.setattr(backup, "read_control", hold_then_settle)
+        result = mpqueue.backup(spool, tmp_path / "copy")
+    assert (result.items, verify(result.path).corrupt) == (0, False)
+
+
 @pytest.mark.parametrize("step", range(3))
 @pytest.mark.parametrize("action", ["hold", "settle", "compact"])
 def test_backup_is_consistent_while_held_items_change(
