@@ -53,6 +53,7 @@ from mpqueue.stores.consumer import POLL_S, StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
 from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
+from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.stats import Counters, stats_of
 
@@ -63,24 +64,6 @@ Durability = Literal["sync", "group", "none"]
 _NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
-
-
-class _Put:
-    """Items that are written together."""
-
-    def __init__(self, first: int, count: int) -> None:
-        self.first, self.count = first, count
-        self.ops: list[Op] = []
-        self.done = count == 0
-        self.error: BaseException | None = None
-        self.names: list[bytes] = []  # The hashes of the new deduplication keys.
-        self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
-        self.before: dict[int, _Put] = {}  # A duplicate's index -> its uncommitted original put.
-
-    @property
-    def span(self) -> range:
-        """The sequence numbers of the new items."""
-        return range(self.first, self.first + self.count)
 
 
 class StoreQueue(StdlibMixin[T], Generic[T]):
@@ -219,7 +202,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         """Read the state of the items from the store."""
         prefix = self._prefix
         self._committing = threading.RLock()
-        self._waiting: list[_Put] = []
+        self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
         counts = prefix == ITEMS and any(entries.scan(self.store, ATTEMPTS))
@@ -420,7 +403,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         also: Sequence[Op] = (),
         moved: Entry | None = None,
         hashes: Sequence[bytes | None] = (),
-    ) -> _Put:
+    ) -> Put:
         """Put (body, extension) pairs and apply the operations `also` in the same commit.
 
         `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
@@ -456,7 +439,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         deadline: float | None,
         hashes: Sequence[bytes | None],
         bounded: bool,
-    ) -> _Put:
+    ) -> Put:
         given, full = values, False
         with self._state_lock:
             while True:
@@ -485,7 +468,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                         self._put_blocked()
                     finally:
                         self._state_lock.acquire()
-            put = _Put(self._next, len(values))
+            put = Put(self._next, len(values))
             keys = (key_of(self._prefix, put.first + at) for at in range(put.count))
             put.ops = [*zip(keys, values, strict=True), *also]
             if hashes:
@@ -496,7 +479,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
                 self._waiting.append(put)
         return put
 
-    def _note_keys(self, put: _Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
+    def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
         """Record new deduplication keys and find each duplicate's original. The lock is held."""
         keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
@@ -513,7 +496,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         put.seqs = [seqs[at] for at in range(len(hashes))]
         self._counters["duplicate_items"] += len(hashes) - len(fresh)
 
-    def _finish(self, put: _Put) -> None:
+    def _finish(self, put: Put) -> None:
         while not put.done:
             with self._committing:
                 if not put.done:
@@ -626,6 +609,18 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
 
     def _producer_blocked(self) -> bool:
         return self._wants_space
+
+    def purge(self) -> int:
+        """Durably discard all ready and delayed items, and return their number.
+
+        This uses the open consumer, or opens one temporarily. Dead letters, deduplication keys and
+        items in flight are kept. See `flush` for the exceptions.
+        """
+        own = self._consumer
+        with self.consumer() if own is None else contextlib.nullcontext(own) as consumer:
+            discarded = consumer.discard_until(consumer._end_seq())
+            consumer.checkpoint()
+        return discarded
 
     def qsize(self) -> int:
         """Return the number of ready items, including delayed ones not yet read by a consumer."""

@@ -127,7 +127,7 @@ class RetryMachine(RuleBasedStateMachine):
 
     def stored(self) -> list[tuple[str, bool]]:
         """Return the id of each item in the files, and whether the item is delayed."""
-        same_boot = mock.patch.object(control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
+        same_boot = mock.patch.object(control, "boot_id", return_value=os.environ["MPQ_BOOT_ID"])
         with same_boot, mpqueue.inspect(self.path) as view:
             later = time.time() + HOURS / 2
             return sorted((record.id, (record.due_at or 0) > later) for record in view.items())

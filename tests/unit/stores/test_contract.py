@@ -88,6 +88,21 @@ def test_items_are_delivered_in_order_with_their_metadata(open_one: Open) -> Non
     assert len(q) == 0
 
 
+def test_purge_discards_ready_and_delayed_items(open_one: Open) -> None:
+    q = open_one()
+    put(q, 5)
+    q.put(b"later", delay=3600)
+    with q.consumer() as c:
+        in_flight, retried, dead = c.reserve_many(3)
+        retried.nack(3600)
+        dead.dead_letter()
+        assert (q.purge(), len(q), in_flight.settled) == (4, 1, False)
+        in_flight.nack(3600)
+    assert open_one().purge() == 1
+    q = open_one()
+    assert (len(q), len(q.dead)) == (0, 1)
+
+
 def test_out_of_order_acks_survive_reopening(open_one: Open) -> None:
     q = open_one()
     put(q, 6)

@@ -1,0 +1,23 @@
+"""The state of a put that is waiting for its commit."""
+
+from __future__ import annotations
+
+from mpqueue.stores.base import Op
+
+
+class Put:
+    """Items that are written together."""
+
+    def __init__(self, first: int, count: int) -> None:
+        self.first, self.count = first, count
+        self.ops: list[Op] = []
+        self.done = count == 0
+        self.error: BaseException | None = None
+        self.names: list[bytes] = []  # The hashes of the new deduplication keys.
+        self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
+        self.before: dict[int, Put] = {}  # A duplicate's index -> its uncommitted original put.
+
+    @property
+    def span(self) -> range:
+        """The sequence numbers of the new items."""
+        return range(self.first, self.first + self.count)
