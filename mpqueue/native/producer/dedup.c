@@ -352,7 +352,7 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 
 /* No lock is needed. If a producer reuses the key's slot concurrently, `position` changes and the
  * compare-and-swap fails harmlessly. A key that recovery marked MPQ_DEDUP_DURABLE is not
- * invalidated, because a power cut can turn the original frame of a relocated item into a gap while
+ * invalidated, because a power cut can turn the original frame of a moved item into a gap while
  * the item's copy survives. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
