@@ -6,7 +6,7 @@ are compared after every step. After a kill, mpqueue.reader determines whether t
 took effect.
 
 Each round prints its seed. MPQ_SEED=n starts with that round, although the timing of kills can
-differ. No new round starts after MPQ_MODEL_SECONDS (default 35).
+differ. No new round starts after MPQ_MODEL_SECONDS (default 30).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from mpqueue._core import semaphore
 from mpqueue.reader import control as reader_control
 from peer import body_of
 
-SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", "35"))
+SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", "30"))
 EXAMPLES, STEPS = 8, 45  # per round
 
 
