@@ -1,4 +1,5 @@
 /* test_isolation.c - Test which items become dead letters after the consumer crashes. */
+#include <signal.h>
 #include <sys/wait.h>
 
 #include "timed.h"
@@ -15,9 +16,9 @@ static void crash_with(uint32_t first, uint32_t end)
         attach();
         for (uint32_t id = first; id < end; id++)
             (void)take(id);
-        _exit(0);
+        raise(SIGKILL);
     }
-    CHECK(waitpid(child, &status, 0) == child && status == 0);
+    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL);
     attach();
 }
 
