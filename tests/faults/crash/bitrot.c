@@ -244,7 +244,6 @@ static uint32_t held_regions(struct store *store, struct region *regions, unsign
     uint32_t n = add(regions, 0, first, MPQ_SEGMENT_FIRST, store->offsets[7] + 64, dense);
     n = add(regions, n, first, 0, MPQ_SEGMENT_FIRST, stride * 64);
     n = add(regions, n, first, MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_A + 128, stride);
-    n = add(regions, n, "segment-000000000003", MPQ_SEGMENT_FIRST, MPQ_SEGMENT_FIRST + 64, dense);
     for (uint64_t slot = 0; slot < 2; slot++) {
         const uint64_t at = slot * MPQ_CURSOR_SLOT_BYTES(64);
         n = add(regions, n, "cursor", at, at + MPQ_CURSOR_HEADER, dense * 64);

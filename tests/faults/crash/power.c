@@ -324,7 +324,9 @@ static void play(struct run *run)
     /* Vary when the consumer starts and when the run ends. Puts under `none` and `interval` may
      * make no I/O call, so only the end of the run can place a crash after them. */
     const int consumer_at = (int)(shadow_random(world) % 2 * (shadow_random(world) % 100));
-    const int operations = 400 - (int)(shadow_random(world) % 2 * (shadow_random(world) % 400));
+    int operations = 400 - (int)(shadow_random(world) % 2 * (shadow_random(world) % 400));
+    if (run->durability == MPQ_DURABILITY_NONE && shadow_random(world) % 4 == 0)
+        operations = 8 + operations % 12; /* Such a run often ends before the first flush. */
     for (int i = 0; i < operations; i++) {
         if (i == consumer_at)
             consumer_perform(run, consumer_open);
@@ -496,7 +498,7 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
         fail(run, state, error.message, 0, 0);
     /* This consumer commits new releases, which must not revive those that the crash undid. It is
      * supervised, because counting an attempt would overwrite a wrong mark. */
-    if (run->has_slow_items && state % 2 != 0) {
+    if (run->has_slow_items && state % 2 == 0) {
         mpq_supervise(consumer, run->options.max_attempts);
         ready = deliver_ready(run, after, state, consumer, 2, seen);
         if (mpq_consumer_close(consumer, &error) != MPQ_OK)

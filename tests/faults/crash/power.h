@@ -65,6 +65,7 @@ struct run {
     struct delivery slow[SLOW_MAX]; /* in flight until a later operation */
     uint32_t slow_count;
     int moving; /* the item that is being requeued or dead-lettered, or -1 */
+    bool acked_marked; /* The current operation has acked a redelivered item. */
     bool compacting; /* The current call may be moving delayed items. */
     uint64_t kills, compactions;
     /* A separate generator keeps this feature from changing a seed's other random choices. */

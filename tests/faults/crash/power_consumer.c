@@ -129,6 +129,7 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
     struct shadow *world = run->world;
     const bool doomed = run->has_kills && run->consumer != NULL && one_in(run, 16);
     world->mortal = true;
+    run->acked_marked = false;
     if (doomed)
         world->kill_at = world->calls + 1 + shadow_random(world) % 6;
     if (setjmp(world->kill) == 0)
@@ -140,9 +141,12 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
         run->home = NULL;
         run->kills++;
         consumer_open(run);
-        if (one_in(run, 2))
+        const bool at_once = run->acked_marked && one_in(run, 2);
+        if (at_once || one_in(run, 2))
             sync_acks(run);
-        if (one_in(run, 8))
+        if (at_once) /* The successor has synced acks whose marks it has not read yet. */
+            world->crash_at = world->calls + 1;
+        else if (one_in(run, 8))
             cut_soon(run);
     }
     world->mortal = false;
@@ -217,6 +221,12 @@ static bool move(struct run *run, const struct delivery *item)
     return moved;
 }
 
+/* A redelivered item has a mark even while it is within the ack window. */
+static bool is_marked(const struct run *run, const struct delivery *item)
+{
+    return run->oracle.deliveries[item->id] > 1;
+}
+
 /* Moves, nacks or keeps the item, or returns true if the caller should ack it. */
 static bool handle(struct run *run, const struct delivery *item)
 {
@@ -233,7 +243,8 @@ static bool handle(struct run *run, const struct delivery *item)
              &error);
     } else if (one_in(run, 6)) {
         must(run, mpq_nack(run->consumer, item->seq, item->token, &error), &error);
-    } else if (run->has_slow_items && run->slow_count < SLOW_MAX && one_in(run, 12)) {
+    } else if (run->has_slow_items && run->slow_count < SLOW_MAX &&
+               one_in(run, is_marked(run, item) ? 3 : 16)) {
         run->slow[run->slow_count++] = *item;
         run->in_flight[item->id] = true;
     } else {
@@ -261,8 +272,9 @@ void consumer_consume(struct run *run)
         must(run, status, &error);
     for (uint32_t i = 0; i < count; i++)
         batch[i] = receive(run, &items[i]);
+    /* A consumer that is about to die settles its marked items, and leaves their marks unsynced. */
     for (uint32_t i = run->slow_count; i-- > 0;)
-        if (one_in(run, 30)) {
+        if (one_in(run, run->world->kill_at != 0 && is_marked(run, &run->slow[i]) ? 1 : 30)) {
             batch[count++] = run->slow[i];
             run->slow[i] = run->slow[--run->slow_count];
         }
@@ -272,6 +284,7 @@ void consumer_consume(struct run *run)
     for (uint32_t i = 0; i < acks; i++) { /* An ack has no crash point, so no kill interrupts it. */
         seqs[i] = run->oracle.acked_seq[batch[i].id] = batch[i].seq;
         tokens[i] = batch[i].token;
+        run->acked_marked |= run->has_slow_items && is_marked(run, &batch[i]);
         run->oracle.ack[batch[i].id] = ATTEMPTED;
     }
     must(run, mpq_ack_many(run->consumer, seqs, tokens, acks, &bad, &error), &error);

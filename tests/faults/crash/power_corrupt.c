@@ -2,7 +2,7 @@
  *
  * A flipped bit in an item whose producer closed cleanly costs exactly that item and is reported.
  * An intact item that recovery discards with its batch is counted as torn and quarantined.
- * Runs that copy items are left out, because an item there has more than one position. */
+ * Items that may be copied are left out, because they have more than one position. */
 #include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
@@ -16,10 +16,11 @@
 static int open_segment(const struct run *run, const char *image, uint32_t id)
 {
     char name[MPQ_NAME_MAX], path[320];
-    if (run->has_dead_letters || run->has_moves || run->has_delays ||
-        run->oracle.ack[id] != NOTHING)
+    const struct oracle *oracle = &run->oracle;
+    if (run->has_dead_letters || oracle->moves[id] != 0 || oracle->due[id] != 0 ||
+        oracle->ack[id] != NOTHING)
         return -1;
-    mpq_segment_name(MPQ_POSITION_GEN(run->oracle.position[id]), name);
+    mpq_segment_name(MPQ_POSITION_GEN(oracle->position[id]), name);
     snprintf(path, sizeof path, "%s/%s", image, name);
     return open(path, O_RDWR);
 }

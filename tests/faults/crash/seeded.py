@@ -37,7 +37,7 @@ NATIVE = HERE.parents[2] / "mpqueue" / "native"
 TIMEOUT_S = 600
 EVERYWHERE = ("log/frame.h",)  # Changing these files recompiles the whole core.
 
-POWER = ("power", "1", "1500", "6")
+POWER = ("power", "1", "600", "6")
 BITROT = ("bitrot", "1", "4000")
 BITS = (*BITROT, "segment-000000000003")  # This segment has short frames of every kind.
 HELD_BITS = (*BITROT, "held")
@@ -291,7 +291,7 @@ BUGS = (
         "recovery/rebuild_scan.c",
         "const bool guaranteed = !here || is_guaranteed(",
         "const bool guaranteed = true || is_guaranteed(",
-        ("power", "2240", "40", "6"),
+        POWER,
     ),
     Bug(
         "closing does not sync the watermark",

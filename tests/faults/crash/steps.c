@@ -323,8 +323,6 @@ static const struct scenario scenarios[] = {
     {"free-detached", 0, false, false, false, before_held, ack_all, op_checkpoint},
     {"compact", 2, false, false, false, before_sparse, child_consume, op_compact},
     {"role-held", 2, false, false, false, before_held, child_open, op_role},
-    {"recover-held", 0, true, false, false, before_held, NULL, child_open},
-    {"rebuild-held", 2, true, true, false, before_held, NULL, child_open},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},
     {"join", 2, false, false, false, before_few, NULL, child_open},

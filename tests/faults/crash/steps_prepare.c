@@ -37,7 +37,7 @@ void before_segments(struct run *run)
         survivor_put(run, 2, 4000);
 }
 
-/* Fills several segments and acks some items out of order. */
+/* Fills several segments and acks some items out of order, including two of three held items. */
 void before_consumed(struct run *run)
 {
     static const bool acks[6] = {true, false, true, true, false, true};
@@ -45,7 +45,8 @@ void before_consumed(struct run *run)
     struct mpq_consumer *consumer;
     struct mpq_item items[6];
     uint32_t taken = 0;
-    before_segments(run);
+    before_held(run);
+    survivor_put(run, 8, 4000);
     const struct mpq_call call = soon();
     if (mpq_consumer_open(run->home, &call, &consumer, &error) != MPQ_OK ||
         mpq_reserve_many_try(consumer, items, 6, 0, &taken, &error) != MPQ_OK)
