@@ -137,6 +137,7 @@ def busy(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
     consumer = q.consumer()
     items = consumer.reserve_many(100)
     consumer.ack_many(items[10:50])
+    consumer.checkpoint()  # Otherwise the cursor writer thread changes the statistics later.
     yield q
     consumer.close()
     del items
