@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -26,6 +27,10 @@ mpqueue import jobs --from old-queue/
 
 BATCH = 1000
 """The number of items per flush when importing from another library's queue."""
+
+_POLL_S = 1.0
+_STALL_S = 10.0
+"""How long to wait for space if no consumer is freeing any. This allows for a consumer restart."""
 
 _REPEATED = ", so repeating this import would put items twice; resume it with --skip N instead"
 
@@ -60,7 +65,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Import the items, blocking while the queue is full. Report the count even after an error."""
+    """Import the items, and report the count even after an error."""
     if args.table is not None and args.source is None:
         raise exit_codes.UsageError("--table requires --from")
     foreign = None if args.source is None else other_queues.read(args.source, args.table)
@@ -223,20 +228,29 @@ class _Importer:
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing. Return False if it was deduplicated."""
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
-        try:
-            seq, ticket = claim(entry.body, entry.headers, 1.0, key, None, metadata)
-        except (Full, LockTimeout) as error:
-            self._flush()
-            if not self._waited:
-                self._waited = True
-                output.report(f"waiting: {error}")
-            seq, ticket = claim(
-                entry.body, entry.headers, arguments.DURATION_MAX, key, None, metadata
-            )
+        deadline = time.monotonic() + _STALL_S
+        while True:
+            try:
+                seq, ticket = claim(entry.body, entry.headers, _POLL_S, key, None, metadata)
+                break
+            except (Full, LockTimeout) as error:
+                self._flush()
+                if self._is_draining():
+                    deadline = time.monotonic() + _STALL_S
+                elif time.monotonic() >= deadline:
+                    output.report(f"no consumer is freeing space; resume with --skip {self._done}")
+                    raise
+                if not self._waited:
+                    self._waited = True
+                    output.report(f"waiting: {error}")
         if ticket is not None:
             self._ticket = max(ticket, self._ticket or 0)
         self._put += seq != 0
         return seq != 0
+
+    def _is_draining(self) -> bool:
+        stats = self._queue.stats()
+        return stats.consumer_attached and stats.depth > stats.scheduled_items
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.

@@ -23,6 +23,7 @@ import pytest
 import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue.cli import main
+from mpqueue.cli.commands import import_
 from mpqueue.cli.formats import framing
 
 Run = Callable[..., tuple[int, bytes, str]]
@@ -558,3 +559,31 @@ def test_encryption_is_not_dropped_by_accident(
     assert run(*export, "--allow-plaintext")[:2] == (0, b"\x06\0\0\0secret")
     data = run("peek", spool, "--jsonl", *key)[1]
     assert run("import", tmp_path / "plain", stdin=data)[0] == 2
+
+
+def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
+    run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_, "_POLL_S", 0.001)
+    monkeypatch.setattr(import_, "_STALL_S", 0.0)
+    data = b"".join(b'{"body": "%d"}\n' % number for number in range(5))
+    with mpqueue.Queue(spool, capacity=2) as queue:
+        code, _, stderr = run("import", spool, stdin=data)
+        assert (code, "resume with --skip 2\n" in stderr) == (6, True), stderr
+        with queue.consumer() as consumer:
+            bodies, is_draining = [], import_._Importer._is_draining
+
+            def take_one(self: Any) -> bool:
+                result = is_draining(self)
+                bodies.append(consumer.take().body)
+                return result
+
+            monkeypatch.setattr(import_._Importer, "_is_draining", take_one)
+            assert run("import", spool, "--skip", 2, stdin=data)[0] == 0
+            assert bodies + [consumer.take().body for _ in range(2)] == [
+                b"0",
+                b"1",
+                b"2",
+                b"3",
+                b"4",
+            ]

@@ -15,6 +15,7 @@ from socket import socket, socketpair
 import pytest
 
 import mpqueue
+from conftest import OpenQueue, RunPython
 from mpqueue._util.signals import DUPLICATE_WINDOW_S
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -87,6 +88,26 @@ def test_only_the_job_that_kills_the_supervisor_is_dead_lettered(
     codes = (rig.start(*options).wait() for _ in range(15))
     assert next(code for code in codes if code != -signal.SIGKILL) == 9
     assert (list(rig.dead()), len(rig.q)) == ([10], 0)
+
+
+def test_a_crash_in_a_batch_does_not_condemn_a_job_on_its_last_attempt(
+    open_queue: OpenQueue, run_python: RunPython
+) -> None:
+    """The jobs of a batch run before their attempts are counted."""
+    q = open_queue()
+    q.put_many([b"healthy", b"poison"])
+    script = """
+        import mpqueue, os, sys
+        consumer = mpqueue.Queue(sys.argv[1]).consumer()
+        consumer._supervise(1)
+        (first := consumer.reserve())._count_attempt()
+        second = consumer.reserve()
+        os._exit(0)
+    """
+    run_python(script, q.path)
+    with q.consumer() as consumer:
+        consumer._supervise(1)
+        assert consumer.take().body == b"healthy"
 
 
 def test_a_job_that_reads_the_terminal_is_not_stopped(rig: Rig) -> None:
