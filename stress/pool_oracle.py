@@ -128,11 +128,12 @@ def judge(directory: Path, dead: list[tuple[int, int]]) -> tuple[list[str], Coun
         jobs[number].letters.append(attempts)
     counts: Counter[str] = Counter()
     violations = []
+    last_supervisor_kill = max((worker.supervisor_kill or 0 for worker in workers), default=0)
     for number, job in jobs.items():
         counts["accepted jobs"] += job.accepted
         if not (job.accepted or job.runs or job.letters):
             continue
-        if problem := _check_job(job):
+        if problem := _check_job(job, last_supervisor_kill):
             violations.append(f"job {number} ({job.kind}) {problem}")
         elif job.kind in POISON:
             counts[f"{job.kind} jobs"] += 1
@@ -147,11 +148,13 @@ def judge(directory: Path, dead: list[tuple[int, int]]) -> tuple[list[str], Coun
     return violations + _check_charges(healthy, workers, counts), counts
 
 
-def _check_job(job: Job) -> str | None:
+def _check_job(job: Job, last_supervisor_kill: int) -> str | None:
     if not job.runs:
         return "never ran"
     if job.kind in POISON:
-        if set(job.letters) != {MAX_ATTEMPTS}:
+        # A job whose last attempt ended with its supervisor gets one more attempt in isolation.
+        isolated = {MAX_ATTEMPTS + 1} if last_supervisor_kill > job.runs[0].started_at else set()
+        if not job.letters or set(job.letters) - {MAX_ATTEMPTS} - isolated:
             return f"has dead letters with the attempt counts {job.letters}"
     elif job.letters:
         return "is a dead letter"
