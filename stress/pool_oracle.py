@@ -128,7 +128,8 @@ def judge(directory: Path, dead: list[tuple[int, int]]) -> tuple[list[str], Coun
         jobs[number].letters.append(attempts)
     counts: Counter[str] = Counter()
     violations = []
-    last_supervisor_kill = max((worker.supervisor_kill or 0 for worker in workers), default=0)
+    kills = filter(None, (worker.supervisor_kill for worker in workers))
+    last_supervisor_kill = max((kill.after for kill in kills), default=0)
     for number, job in jobs.items():
         counts["accepted jobs"] += job.accepted
         if not (job.accepted or job.runs or job.letters):

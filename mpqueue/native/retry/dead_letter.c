@@ -257,6 +257,24 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
         mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);
 }
 
+/* Gives an item whose move failed one more attempt, if the consumer is ordered. Later items must
+ * not overtake it, because a sink would then take it for a duplicate. Returns true if it did so. */
+static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const bool deliver = consumer->ordered && !consumer->closed &&
+                         mpq_heap_reserve(consumer->queue->io, &consumer->ready);
+    if (deliver) {
+        struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+        entry->state = MPQ_ENTRY_READY;
+        entry->confirmed = false;
+        consumer->moving--;
+        mpq_heap_set(&consumer->ready, entry, seq);
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    return deliver;
+}
+
 bool mpq_dead_letter_run(struct mpq_consumer *consumer)
 {
     static const char reason[] = "attempts";
@@ -275,6 +293,8 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
             mpq_defer_error(consumer, &error);
         if (status == MPQ_OK || status == MPQ_CORRUPT) {
             consumer->dead_letters->reported = false;
+            moved = true;
+        } else if (deliver_instead(consumer, seq)) {
             moved = true;
         } else {
             schedule_retry(consumer, seq, &error);

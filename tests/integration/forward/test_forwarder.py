@@ -559,3 +559,15 @@ def test_forwarding_starts_on_a_full_disk(
     run(q, sink)
     with contextlib.closing(StateFile(q)) as file:
         assert (sink.bodies(), file.state.offset) == ([b"x"], sink.last_offset())
+
+
+def test_an_item_that_cannot_be_dead_lettered_is_sent_in_order(open_queue: OpenQueue) -> None:
+    """If later items overtook it, the item would be skipped once max_attempts is raised."""
+    q, sink = open_queue(max_attempts=1), MemorySink()
+    q.put_many([b"dead", b"no space", b"later"])
+    with q.consumer() as c:
+        c.reserve().dead_letter("first")
+        q.dead.queue.set_options(capacity=1)
+        c.reserve().nack()
+    run(q, sink)
+    assert (sink.bodies(), len(q)) == ([b"no space", b"later"], 0)
