@@ -18,7 +18,8 @@ static void crash_with(uint32_t first, uint32_t end)
             (void)take(id);
         raise(SIGKILL);
     }
-    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL);
+    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) &&
+          WTERMSIG(status) == SIGKILL);
     attach();
 }
 
