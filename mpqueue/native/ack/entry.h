@@ -27,6 +27,7 @@ struct mpq_entry {
     bool prefetched : 1; /* in flight, but the application has not received it yet */
     bool confirmed : 1; /* see attempts.c */
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
+    bool copied : 1; /* The frame is the copy of a delayed item. */
     bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");

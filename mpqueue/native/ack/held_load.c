@@ -50,7 +50,7 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     if (deadline != 0)
         mpq_delay_begin(consumer, &found, deadline);
     else
-        mpq_heap_set(&consumer->ready, &found, found.seq);
+        mpq_heap_set(&consumer->ready, &found, mpq_ready_key(consumer, &found));
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 

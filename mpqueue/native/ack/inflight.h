@@ -48,7 +48,7 @@ struct mpq_consumer {
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
     struct mpq_held held; /* the entries below the window start */
-    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq */
+    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq or original seq */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */

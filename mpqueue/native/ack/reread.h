@@ -18,13 +18,19 @@ struct mpq_scan_result {
 static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result *frame,
                                                     uint64_t position, enum mpq_entry_state state)
 {
-    return (struct mpq_entry){.seq = frame->frame.header.seq,
+    const struct mpq_frame *header = &frame->frame.header;
+    size_t length;
+    const bool copied = (header->flags & MPQ_FLAG_DELAYED) != 0 &&
+                        mpq_extension_find(frame->segment->base + frame->offset + MPQ_FRAME_HEADER,
+                                           header->ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
+    return (struct mpq_entry){.seq = header->seq,
                               .position = position,
                               .extent = (uint32_t)mpq_min64(frame->frame.extent, UINT32_MAX),
                               .attempts = frame->attempts,
                               .state = (uint8_t)state,
                               .confirmed = frame->confirmed,
-                              .marked = frame->marked};
+                              .marked = frame->marked,
+                              .copied = copied};
 }
 
 struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t generation,

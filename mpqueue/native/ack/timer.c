@@ -6,7 +6,7 @@
  *
  * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
  * I2. The scan treats an item as due only if its deadline is at most delays_checked_ns. Every
- * earlier item with the same due time is then ready too, so such items are delivered in seq order.
+ *     earlier item with the same due time is then ready too, so such items are delivered in order.
  * I3. control->delayed_items is the number of delayed entries. */
 #include "ack/timer.h"
 
@@ -69,12 +69,12 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
                       : now - mpq_min64(from - due, now);
 }
 
-/* Reads the frame header of a delayed entry. Returns its segment, or NULL if it is unreadable. */
+/* Reads the frame header of a marked entry. Returns its segment, or NULL if it is unreadable. */
 static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
                                              const struct mpq_entry *entry,
                                              struct mpq_frame_info *info)
 {
-    if (entry->state != MPQ_ENTRY_DELAYED || !entry->marked)
+    if (!entry->marked)
         return NULL;
     const struct mpq_segment *segment =
         mpq_held_mapping(consumer, mpq_held_segment(consumer, MPQ_POSITION_GEN(entry->position)));
@@ -91,7 +91,8 @@ static void recompute_deadlines(struct mpq_consumer *consumer)
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
         struct mpq_frame_info info;
-        const struct mpq_segment *segment = read_header(consumer, entry, &info);
+        const struct mpq_segment *segment =
+            entry->state == MPQ_ENTRY_DELAYED ? read_header(consumer, entry, &info) : NULL;
         if (segment == NULL)
             continue;
         const uint64_t due =
@@ -158,6 +159,17 @@ void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
     set_state(consumer, entry, state);
 }
 
+uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    struct mpq_frame_info info;
+    const struct mpq_segment *segment =
+        entry->copied && !consumer->ordered ? read_header(consumer, entry, &info) : NULL;
+    if (segment == NULL)
+        return entry->seq;
+    const uint8_t *ext = segment->base + MPQ_POSITION_OFF(entry->position) + MPQ_FRAME_HEADER;
+    return mpq_original_seq(consumer->queue, ext, info.header.ext_length, entry->seq);
+}
+
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -167,8 +179,9 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
             return mpq_fail_memory(consumer, error);
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
+        const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
-        mpq_heap_set(&consumer->ready, entry, entry->seq);
+        mpq_heap_set(&consumer->ready, entry, key);
     }
     consumer->delays_checked_ns = now;
     return MPQ_OK;

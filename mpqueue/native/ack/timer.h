@@ -53,6 +53,11 @@ void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uin
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
                    enum mpq_entry_state state);
 
+/* Returns the key in consumer->ready for an item that has become due. This is the seq that the item
+ * had before any compaction, so that items with the same due time stay in the order of their puts.
+ */
+uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error);
 

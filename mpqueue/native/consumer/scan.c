@@ -234,8 +234,7 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
     }
     if (!consumer->peeking && consumer->record.window_start == consumer->read_seq &&
         consumer->record.window_position < consumer->read_position) {
-        /* All scanned items are settled, so move the window start past padding and empty segments.
-         */
+        /* The ack window is empty, so move it past padding and empty segments. */
         consumer->record.window_position = consumer->read_position;
         consumer->record_changed = true;
     }

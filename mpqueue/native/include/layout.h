@@ -349,8 +349,7 @@ struct mpq_cursor_slot {
     uint64_t number; /* incremented by every write */
     uint8_t uuid[16];
     uint64_t window_start;
-    uint64_t
-        window_position; /* position of the frame at the window start, or the end of the data */
+    uint64_t window_position; /* of the frame at the window start, or of the end of the data */
     uint64_t next_seq; /* high-water mark of the sequence numbers issued */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;

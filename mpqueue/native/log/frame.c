@@ -212,6 +212,20 @@ const uint8_t *mpq_extension_find(const uint8_t *ext, size_t ext_length, unsigne
     return NULL;
 }
 
+uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
+                          uint64_t seq)
+{
+    size_t length;
+    const uint8_t *origin = mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length);
+    uint64_t epoch, first = seq;
+    if (origin != NULL && length == 32) {
+        memcpy(&epoch, origin + 16, sizeof epoch);
+        if (memcmp(origin, mpq_item_uuid(queue, epoch), 16) == 0)
+            memcpy(&first, origin + 24, sizeof first);
+    }
+    return first < seq ? first : seq;
+}
+
 uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
                        const struct mpq_frame *header)
 {

@@ -119,6 +119,11 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
+/* Returns the sequence number that the item had when it was first put. This is `seq`, unless the
+ * frame is a copy made by a move, such as a requeue. */
+uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
+                          uint64_t seq);
+
 /* Returns the due time of the item's retry or else of its put, in ns since 1970, or 0 if there is
  * none. */
 uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,

@@ -5,7 +5,7 @@
  *
  * I1. A single-bit error never changes whether an item is held.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
- * then delivered early instead of being delayed indefinitely or dead-lettered. */
+ *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"
 
 #include "base/util.h"

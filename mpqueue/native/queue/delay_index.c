@@ -172,9 +172,9 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     uint64_t position = mpq_load(pass->queue->control->active_held_position);
+    /* The item at the window start is never delayed, because a delayed item would be held. */
     if (position == 0 && pass->consumer->window_position < read_position)
-        position =
-            pass->consumer->window_position; /* The window start never stays at a delayed item. */
+        position = pass->consumer->window_position;
     struct mpq_frame_walk walk = {
         .segment =
             position != 0 ? mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL) : NULL,

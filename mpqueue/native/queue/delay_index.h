@@ -6,8 +6,8 @@
 
 struct mpq_delay_summary {
     uint64_t delayed; /* number of items whose due time has not come */
-    uint64_t
-        ready_since; /* when the first other unsettled item became ready, in ns since 1970, or 0 */
+    /* When the oldest item that is not delayed became ready, in ns since 1970, or 0. */
+    uint64_t ready_since;
 };
 
 /* Summarizes the unsettled items, using `consumer` as the consumer record. `holder` is the

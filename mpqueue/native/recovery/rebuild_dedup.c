@@ -105,22 +105,6 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     return status;
 }
 
-/* Returns the sequence number that the item had when it was first put. This is `seq`, unless the
- * frame is a copy made by a move, such as a requeue. */
-static uint64_t first_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
-                          uint64_t seq)
-{
-    size_t length;
-    const uint8_t *origin = mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length);
-    uint64_t epoch, first = seq;
-    if (origin != NULL && length == 32) {
-        memcpy(&epoch, origin + 16, sizeof epoch);
-        if (memcmp(origin, mpq_item_uuid(queue, epoch), 16) == 0)
-            memcpy(&first, origin + 24, sizeof first);
-    }
-    return first < seq ? first : seq;
-}
-
 /* Adds the deduplication keys of a segment's intact items to `key_list`. mpq_rebuild_scan() has
  * already turned incomplete puts into gaps, so their keys are not included. */
 static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment,
@@ -145,8 +129,8 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
                                  ? mpq_extension_find(ext, ext_length, MPQ_EXT_KEY, &length)
                                  : NULL;
         if (key != NULL && mpq_body_is_valid(queue, segment, offset, &info.header)) {
-            struct key_entry key_entry = {.seq =
-                                              first_seq(queue, ext, ext_length, info.header.seq)};
+            struct key_entry key_entry = {
+                .seq = mpq_original_seq(queue, ext, ext_length, info.header.seq)};
             mpq_dedup_hash(queue, key, length, key_entry.hash);
             add_key(r, key_list, &key_entry);
         }

@@ -41,14 +41,9 @@ static void fill(uint32_t max_segments, uint32_t nth)
     CHECK_EQ(stats().scheduled_items, delayed);
     CHECK_EMPTY();
     monotonic += 2 * DUE_UNIT;
-    bool seen[1000] = {false};
-    for (uint32_t left = delayed; left != 0; left--) {
-        struct delivery delivery;
-        CHECK_STATUS(try_take(&delivery), MPQ_OK, error);
-        const uint32_t index = delivery.id / nth;
-        CHECK(delivery.id % nth == 0 && index < delayed && !seen[index]);
+    for (uint32_t index = 0; index < delayed; index++) { /* The order of the puts is kept. */
+        const struct delivery delivery = take(index * nth);
         CHECK_EQ(delivery.attempts, 1 + index % 2);
-        seen[index] = true;
         ack(delivery);
     }
     CHECK_EQ(stats().depth, 0);
