@@ -214,11 +214,12 @@ def _check_progress(
     """Check that no reserve left a ready item undelivered.
 
     Ready items are delivered in seq order. A reserve that begins while an item is ready must
-    therefore neither time out nor return a later item instead.
+    therefore neither time out nor return a later item instead. A copy that compaction made keeps the
+    place of its original.
     """
     previous: dict[int, Delivery] = {}
-    # The deliveries whose seq is higher than that of all later ones. The first of them after any
-    # time has the highest seq that was delivered since then.
+    # The deliveries whose original seq is higher than that of all later ones. The first of them
+    # after any time has the highest one that was delivered since then.
     peaks: list[Delivery] = []
     checked = 0
     for delivery in reserves.deliveries:
@@ -232,13 +233,13 @@ def _check_progress(
             if scenario.uses("max_attempts") and delivery.attempts > 2:
                 since = max(since, delivery.role_began)
             at = bisect_right(peaks, since, key=lambda peak: peak.began)
-            if at < len(peaks) and peaks[at].seq > delivery.seq:
+            if at < len(peaks) and peaks[at].origin > delivery.seq:
                 verdict.report(f"seq {delivery.seq}: was ready, but seq {peaks[at].seq} came first")
             timeouts = reserves.timeouts
             missed = bisect_right(timeouts, delivery.at) - bisect_right(timeouts, since)
             if missed > TIMEOUTS_ALLOWED:
                 verdict.report(f"seq {delivery.seq}: was ready, but {missed} reserves timed out")
-        while peaks and peaks[-1].seq <= delivery.seq:
+        while peaks and peaks[-1].origin <= delivery.origin:
             peaks.pop()
         peaks.append(delivery)
     verdict.counts["checked for progress"] = checked
