@@ -291,8 +291,11 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
     /* If the file of the window start's segment is missing, still count that segment as in use, so
-     * that the consumer tries to read it and reports the loss. */
-    if (r->last != 0 && window_generation < oldest && (window_generation != 0 || r->missing_head))
+     * that the consumer tries to read it and reports the loss. No file is expected if the queue is
+     * new, or if an earlier rebuild left the window start just before the oldest segment. */
+    const bool no_file =
+        window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
+    if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))
         oldest = mpq_max64(window_generation, 1);
     if ((status = detach_held(r, oldest, error)) != MPQ_OK)
         return status;

@@ -125,12 +125,15 @@ class RetryMachine(RuleBasedStateMachine):
     def wait_for_stored_delays(self) -> None:
         time.sleep(max(0.0, self.all_due_at - time.time()))
 
-    def stored(self) -> list[tuple[str, bool]]:
-        """Return the id of each item in the files, and whether the item is delayed."""
+    def records(self) -> list[tuple[str, bool, int]]:
+        """Return the id of each item in the files, whether it is delayed, and its segment."""
         same_boot = mock.patch.object(control, "boot_id", return_value=os.environ["MPQ_BOOT_ID"])
         with same_boot, mpqueue.inspect(self.path) as view:
             later = time.time() + HOURS / 2
-            return sorted((record.id, (record.due_at or 0) > later) for record in view.items())
+            return [(each.id, (each.due_at or 0) > later, each.generation) for each in view.items()]
+
+    def stored(self) -> list[tuple[str, bool]]:
+        return sorted((name, delayed) for name, delayed, _ in self.records())
 
     def expected(self) -> list[tuple[str, bool]]:
         names = self.states(READY, IN_FLIGHT, DELAYED)
@@ -153,8 +156,9 @@ class RetryMachine(RuleBasedStateMachine):
                 return True
             self.c.wait(0.001)  # A consumer that waits for items also compacts segments.
             self.c.checkpoint()
-        # Only delayed items can be moved. Each other item may keep a segment in use.
-        assert not self.exact or len(self.states(READY, IN_FLIGHT)) >= SEGMENTS // 4
+        # Compaction moves only delayed items. Each other item can keep its segment in use.
+        in_use = {segment for _, delayed, segment in self.records() if not delayed}
+        assert len(in_use) >= SEGMENTS // 2, "the queue is full although it is nearly empty"
         return False
 
     def states(self, *states: str) -> list[str]:

@@ -230,6 +230,24 @@ def test_deduplication_keys_survive_reclamation_around_a_held_item(
         assert len(q) == 1
 
 
+def test_reboots_leave_no_segment_in_use_without_a_file(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=4) as q, q.consumer() as c:
+        q.put(b"held", delay=HOUR)
+        for _ in range(2):
+            q.put(bytes(40_000))
+            c.take(0)
+        c.checkpoint()
+    for boot in ("first", "second"):  # After each reboot, puts continue in a new segment.
+        monkeypatch.setenv("MPQ_BOOT_ID", boot)
+        with mpqueue.Queue(spool) as q:
+            assert not q.full()
+            q.put_nowait(boot.encode())
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        assert [item.body for item in c.drain(ack="on_read")] == [b"first", b"second"]
+
+
 def test_item_that_crashes_the_consumer_takes_no_other_item_with_it(spool: Path) -> None:
     def consume() -> None:
         with mpqueue.Queue(spool) as q, q.consumer() as c:
