@@ -214,8 +214,8 @@ def _check_progress(
     """Check that no reserve left a ready item undelivered.
 
     Ready items are delivered in seq order. A reserve that begins while an item is ready must
-    therefore neither time out nor return a later item instead. A copy that compaction made keeps the
-    place of its original.
+    therefore neither time out nor return a later item instead. A copy that compaction made keeps
+    the place of its original.
     """
     previous: dict[int, Delivery] = {}
     # The deliveries whose original seq is higher than that of all later ones. The first of them
