@@ -21,12 +21,19 @@
 static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                         uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
-    mpq_fail(
-        error, MPQ_CORRUPT,
-        "%s: corruption in segment %llu at offset %llu: %llu item(s) lost. The corrupt bytes were "
-        "saved in corrupt/ if space allowed. The next read continues with the following item",
-        queue->path, (unsigned long long)generation, (unsigned long long)offset,
-        (unsigned long long)items);
+    if (generation == 0) /* See held_load.c. */
+        mpq_fail(error, MPQ_CORRUPT,
+                 "%s: a segment with held items is missing or corrupt: %llu item(s) lost. "
+                 "The next read continues with the following item",
+                 queue->path, (unsigned long long)items);
+    else
+        mpq_fail(
+            error, MPQ_CORRUPT,
+            "%s: corruption in segment %llu at offset %llu: %llu item(s) lost. The corrupt bytes "
+            "were "
+            "saved in corrupt/ if space allowed. The next read continues with the following item",
+            queue->path, (unsigned long long)generation, (unsigned long long)offset,
+            (unsigned long long)items);
     if (error != NULL) {
         error->generation = generation;
         error->offset = offset;

@@ -135,6 +135,7 @@ static void the_consumer_counts_lost_held_items_exactly_once(void)
         if (lost != 0) {
             CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_CORRUPT, error);
             CHECK_EQ(error.lost_items, lost);
+            CHECK(strstr(error.message, round / 2 < HEADERS ? "is missing" : "segment 1 ") != NULL);
         }
         CHECK_EQ(stats().depth, HELD - lost);
         drain(lost);
