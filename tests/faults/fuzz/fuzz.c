@@ -393,6 +393,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     const struct image *image = &images[(data[0] & 15) % image_count];
     struct mpq_error error;
     memory_start(world, 1);
+    world->clock_ns += 1ULL << 60; /* After 36 years, no delay of an image ends during a drain. */
     world_allocate = world->io.allocate;
     world->io.allocate = allocate;
     world->directories[MEMORY_TOP] = true;

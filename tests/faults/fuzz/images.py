@@ -42,14 +42,14 @@ def unpack(target: Path) -> int:
 
 
 def write_corpus(corpus: Path, images: int) -> None:
-    """Write an unedited input and one of each kind of edit, for every image and mode."""
+    """Write an unedited input and a random sample of the kinds of edit, for each image and mode."""
     corpus.mkdir(exist_ok=True)
     choices = random.Random(1)
     for image in range(images):
         for flags in FLAGS:
             head = bytes([image | flags])
             (corpus / f"whole-{image}-{flags}").write_bytes(head)
-            for kind in range(16):
+            for kind in choices.sample(range(16), 7):  # CI must have runs left for mutations.
                 edit = bytes([kind | 0xC0]) + choices.randbytes(EDIT - 1)
                 (corpus / f"edit-{image}-{flags}-{kind}").write_bytes(head + edit)
     for number, found in enumerate(REGRESSIONS):
