@@ -151,13 +151,16 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
 }
 
 /* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
- * first, which the caller does by calling mpq_reserve_wait(). */
+ * first, which the caller does by calling mpq_reserve_wait(). Compaction runs only before the
+ * `first` item of a batch, so that it does not cut the batch short. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                    struct mpq_scan_result *out, struct mpq_error *error)
+                                    bool first, struct mpq_scan_result *out,
+                                    struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_letter_due(consumer) || (!consumer->compacted && mpq_compaction_due(consumer)))
+    if (mpq_dead_letter_due(consumer) ||
+        (first && !consumer->compacted && mpq_compaction_due(consumer)))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);
@@ -201,13 +204,13 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
 /* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item is ready, or if
  * the next item's body is larger than `maximum` bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
-                              struct mpq_item *item, uint64_t maximum, struct mpq_buffer *buffer,
-                              struct mpq_error *error)
+                              bool first, struct mpq_item *item, uint64_t maximum,
+                              struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
     if (check_pending(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, range, &out, error);
+    mpq_status status = next_ready(consumer, range, first, &out, error);
     if (status != MPQ_OK)
         return status;
     if (out.frame.header.length > maximum)
@@ -255,7 +258,7 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
         status =
             buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
                 ? MPQ_TOO_LARGE
-                : reserve_one(consumer, range, item, UINT64_MAX, buffer, error);
+                : reserve_one(consumer, range, true, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL)
         range->incomplete = is_incomplete(consumer, range);
     if (status == MPQ_EMPTY)
@@ -296,7 +299,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
         uint32_t more = mpq_reserve_fast_many(consumer, buffer, next, count - *taken,
                                               max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
         if (more == 0) {
-            status = reserve_one(consumer, NULL, next, maximum, buffer, error);
+            status = reserve_one(consumer, NULL, *taken == 0, next, maximum, buffer, error);
             if (status != MPQ_OK)
                 break;
             more = 1;
@@ -339,7 +342,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
     struct mpq_scan_result out;
     if (check_pending(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, NULL, &out, error);
+    mpq_status status = next_ready(consumer, NULL, run->count == 0, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
     const struct mpq_frame *header = &out.frame.header;
@@ -415,7 +418,7 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
     if (check_pending(consumer, error))
         status = error->status;
     else
-        status = next_ready(consumer, NULL, &out, error);
+        status = next_ready(consumer, NULL, true, &out, error);
     consumer->peeking = false;
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);

@@ -171,6 +171,21 @@ def test_scattered_delayed_items_never_fill_a_nearly_empty_queue(small: mpqueue.
     assert all(HOUR - 100 < record.due_at - time.time() < HOUR + 1 for record in records)
 
 
+def test_compaction_does_not_cut_a_batch_short(spool: Path) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=16) as q, q.consumer() as c:
+        for _ in range(15):
+            q.put_nowait(bytes(40_000))
+            q.put_nowait(b"later", delay=HOUR)
+        fillers = c.reserve_many(99, timeout=0)
+        seqs = [q.put_nowait(b"ready", headers={"fast path": "no"}) for _ in range(9)]
+        c.ack_many(fillers)
+        c.checkpoint()
+        items = c.reserve_many(9, timeout=0)
+        c.ack_many(items)
+        assert [item.seq for item in items] == seqs
+        assert q.stats().items_moved > 0
+
+
 def test_waiting_producer_gets_space_from_an_idle_consumer(small: mpqueue.Queue) -> None:
     """The consumer blocks in reserve() and never receives an item until the end."""
     script = """
