@@ -275,7 +275,7 @@ static void flip(struct store *store, const char *file, uint64_t offset, unsigne
     now = (struct where){.file = file, .offset = offset, .bit = bit, .file_fault = -1, .how = how};
     now.hit[side] = true;
     now.redelivers[side] = name_starts_with(file, "cursor") || name_starts_with(file, "control");
-    hit->data[offset] ^= bit == WHOLE_BYTE ? hit->data[offset] : (uint8_t)(1u << bit);
+    hit->data[offset] = (uint8_t)(bit == WHOLE_BYTE ? 0 : hit->data[offset] ^ (1u << bit));
     hit->dirty = true;
     probe(store);
 }

@@ -1,6 +1,9 @@
 /* io_errors_held.c - Script steps that hold items and compact their segments. */
 #include <string.h>
 
+#include "shm/control.h"
+#include "log/segment.h"
+
 #include "io_errors.h"
 
 static uint32_t id_of(const struct mpq_item *item)
@@ -22,6 +25,10 @@ mpq_status put_delayed(struct run *run, struct mpq_error *error)
 /* Puts an item so large that no two share a segment. */
 mpq_status put_segment(struct run *run, struct mpq_error *error)
 {
+    /* A fault can postpone reclamation, and no background thread runs here to retry it. */
+    const uint64_t next = MPQ_POSITION_GEN(mpq_tail_position(run->a->control)) + 1;
+    if (run->f->fired != 0 && !mpq_ring_has_space(run->a, next))
+        return MPQ_OK;
     run->length = LENGTH_MAX;
     const mpq_status status = put(run, run->a, 1, false, error);
     run->length = 0;

@@ -66,6 +66,7 @@ struct run {
     uint32_t slow_count;
     int moving; /* the item that is being requeued or dead-lettered, or -1 */
     bool acked_marked; /* The current operation has acked a redelivered item. */
+    bool waiting; /* The current call may be dead-lettering items. */
     bool compacting; /* The current call may be moving delayed items. */
     uint64_t kills, compactions;
     /* A separate generator keeps this feature from changing a seed's other random choices. */

@@ -82,7 +82,13 @@ void consumer_interrupted(struct run *run)
         run->oracle.moves[run->moving] += run->has_dead_letters;
         run->oracle.duplicated[run->moving] = true;
     }
-    run->compacting = false;
+    /* The consumer dead-letters exhausted items by itself, and a redrive returns both copies. */
+    for (uint32_t id = 0; run->options.max_attempts != 0 && id < run->oracle.items; id++)
+        if (run->waiting && run->oracle.deliveries[id] >= run->options.max_attempts) {
+            run->oracle.moves[id]++;
+            run->oracle.duplicated[id] = true;
+        }
+    run->compacting = run->waiting = false;
     run->moving = -1;
 }
 
@@ -163,8 +169,9 @@ static void wait_for_work(struct run *run)
         cut_soon(run);
     else if (run->compacting && run->has_kills && one_in(run, 3))
         run->world->kill_at = run->world->calls + 1 + shadow_random(run->world) % 4;
+    run->waiting = true;
     must(run, mpq_reserve_wait(run->consumer, &no_timeout, &error), &error);
-    run->compacting = false;
+    run->compacting = run->waiting = false;
     if (mpq_load(control->moved_items) != moved) {
         note_compaction(run, false);
         run->compactions++;

@@ -401,6 +401,8 @@ void op_attempts(void *argument)
     while ((status = mpq_reserve_try(run->consumer, &item, &error)) == MPQ_AGAIN)
         if (mpq_reserve_wait(run->consumer, &forever, &error) != MPQ_OK)
             report_failure(run, status, &error);
+    if (status == MPQ_OK && item.attempts > 1) /* An earlier kill has left another suspect. */
+        return;
     if (status != MPQ_EMPTY)
         report_failure(run, status, &error);
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2)
