@@ -172,6 +172,8 @@ for boot in range(2):
         c.reserve(0).nack(delay=3600)
         retried = c.reserve(0)
         retried.nack(delay=0.01)
+        while c.peek().seq != retried.seq:  # Otherwise the backlog could run out during the delay.
+            pass
         seqs = []
         while len(seqs) < WINDOW + 500 or retried.seq not in seqs:
             items = c.reserve_many(100, timeout=30)
