@@ -32,6 +32,7 @@
 #include "log/flush.h"
 
 #include "io_errors.h"
+#include "order.h"
 #include "workers.h"
 
 static struct run *current;
@@ -281,12 +282,11 @@ static void drain(struct run *run)
             failed("draining the queue", error.message, status, last);
         check_item(run, &item);
         memcpy(&id, item.body, 4);
-        if ((seen[id] && !run->moved[id]) || item.seq <= last)
+        if ((seen[id] && !run->moved[id]) || !is_in_order(&item, &last))
             failed("an item was delivered out of order or twice", "", id, item.seq);
         if (run->ack[id] == KEPT)
             failed("an ack was undone", "", id, item.seq);
         seen[id] = true;
-        last = item.seq;
         mpq_segment_release(item.segment);
         if (mpq_ack(run->consumer, item.seq, item.token, &error) != MPQ_OK)
             failed("ack", error.message, 0, 0);

@@ -36,6 +36,7 @@
 #include "shm/control.h"
 #include "shm/sigbus.h"
 
+#include "order.h"
 #include "power.h"
 #include "workers.h"
 
@@ -470,9 +471,8 @@ static uint64_t deliver_ready(const struct run *run, struct shadow *after, int s
         if (status != MPQ_OK)
             fail(run, state, error.message, status, last);
         check_delivery(run, after, state, &item);
-        if (item.seq <= last)
+        if (!is_in_order(&item, &last))
             fail(run, state, "out of order", item.seq, last);
-        last = item.seq;
         const uint32_t id = id_of(&item);
         mpq_segment_release(item.segment);
         if (shadow_random(after) % one_in != 0)

@@ -38,6 +38,7 @@
 #include <unistd.h>
 
 #include "copied.h"
+#include "order.h"
 #include "steps.h"
 #include "tracer.h"
 #include "trail.h"
@@ -137,10 +138,9 @@ static bool account(struct run *run, const struct mpq_item *item, uint8_t *seen)
         failed("an ack was undone: id %u", id);
     if (shared->dead[id] == RETURNED)
         failed("a dead-lettered item was redelivered: id %u", id);
-    if (item->seq <= run->last_seq)
+    if (!is_in_order(item, &run->last_seq))
         failed("out of order: seq %llu after %llu", (unsigned long long)item->seq,
                (unsigned long long)run->last_seq);
-    run->last_seq = item->seq;
     return id != run->next - 1;
 }
 

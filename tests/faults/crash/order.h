@@ -1,0 +1,19 @@
+/* order.h - The check of the delivery order that the crash programs share. */
+#ifndef ORDER_H
+#define ORDER_H
+
+#include "include/mpq.h"
+
+/* Returns whether `item` may follow the earlier deliveries, whose state is in *last (at first 0).
+ * Items are delivered in seq order, but a compacted item may take the place of its original. */
+static inline bool is_in_order(const struct mpq_item *item, uint64_t *last)
+{
+    const bool in_place = item->origin_seq != 0 && item->origin_seq >= *last;
+    const uint64_t place = in_place ? item->origin_seq : item->seq;
+    if (place < *last)
+        return false;
+    *last = place;
+    return true;
+}
+
+#endif
