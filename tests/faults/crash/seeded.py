@@ -428,7 +428,7 @@ BUGS = (
         "ack/held.c",
         "unflushed ? mpq_flush_now(queue, error) : MPQ_OK",
         "MPQ_OK",
-        POWER,
+        ("power", "1354", "1500", "1"),
     ),
     Bug(
         "a new consumer does not sync the marks of its predecessor",
