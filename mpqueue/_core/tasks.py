@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 POLL_SECONDS = 0.1
 WARN_ITEMS = 1000
-UNACKED_MAX = 32768  # The most items that get() keeps unacked, which limits its memory use.
+UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
 # get() pauses once this many acks are deferred, or they have been deferred for this long.
@@ -160,7 +160,9 @@ class Tasks:
         self._count = 0
         self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
         self._deferred_interrupted = False  # Whether a deferred call reported interrupted work.
-        self._workers: set[int] = set()  # Threads that got an item and are not in get() now.
+        # The threads that got an item and are not in get() now, each with the value of `delivered`
+        # at that time.
+        self._workers: dict[int, int] = {}
         self._handed_off = False  # Whether items are finished by threads that did not get them.
         self._deferred_at = 0.0
         self._pause_scale = 1
@@ -199,7 +201,7 @@ class Tasks:
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item and return its value."""
         thread = get_ident()
-        self._workers.discard(thread)
+        self._workers.pop(thread, None)
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if self.deferred:
             self._pause_to_balance(queue, deadline)
@@ -213,7 +215,7 @@ class Tasks:
         value = item.value
         if queue._auto_ack:
             self._ack_in_get(item)
-            self._workers.add(thread)
+            self._workers[thread] = self.delivered
             return value
         if (found := unwinding.current()) is not None:
             _ends_work(found.error, +1)
@@ -229,7 +231,7 @@ class Tasks:
             self._latest[seq := item.seq] = item
             self._interrupted.pop(seq, None)
             self._by_value.setdefault(id(value), []).append(_Delivery(item, thread, self.delivered))
-            self._workers.add(thread)
+            self._workers[thread] = self.delivered
         return value
 
     def _ack_in_get(self, item: Any) -> None:
@@ -469,10 +471,18 @@ class Tasks:
 
     def _at_limit(self) -> bool:
         # With leases, an application may leave a failed item to expire instead of finishing it.
-        return self._count >= UNACKED_MAX and (self._lease == math.inf or self._suspect())
+        if self._count < UNACKED_MAX or (self._lease < math.inf and not self._suspect()):
+            return False
+        return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
 
-    def _others_working(self) -> bool:
-        others = self._workers - {get_ident()}
+    def _may_have_slow_job(self) -> bool:
+        """Return whether a running job, rather than a missing call, may be deferring the acks."""
+        return self._handed_off or self._others_working(since=self.delivered - UNACKED_MAX // 2)
+
+    def _others_working(self, since: float = math.inf) -> bool:
+        """Return whether another thread is busy with an item from delivery `since` or earlier."""
+        others = {thread for thread, number in self._workers.copy().items() if number <= since}
+        others.discard(get_ident())
         return any(thread.ident in others for thread in threading.enumerate())
 
     def _warn(self, problem: str) -> None:

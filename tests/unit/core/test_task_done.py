@@ -503,3 +503,20 @@ def test_put_raises_instead_of_waiting_for_its_own_consumer(
         with consumer.reserve(), pytest.raises(mpqueue.Full, match="also the consumer"):
             q.put(b"link")
         assert len(q) == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*do not balance")
+@pytest.mark.parametrize("executor", [False, True], ids=["worker threads", "executor"])
+def test_deferred_acks_behind_a_slow_job_do_not_stop_deliveries(
+    opener: Open, monkeypatch: pytest.MonkeyPatch, executor: bool
+) -> None:
+    monkeypatch.setattr(_tasks, "UNACKED_MAX", 10)
+    with opener() as q, ThreadPoolExecutor(1) as other:
+        q.put_many([b"slow", *jobs(100)])
+        assert (q.get() if executor else other.submit(q.get).result()) == b"slow"
+        for job in jobs(100):
+            assert q.get_nowait() == job
+            other.submit(q.task_done).result() if executor else q.task_done()
+        assert len(q) == 101
+        other.submit(q.task_done).result()
+        assert len(q) == 0
