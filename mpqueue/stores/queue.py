@@ -55,7 +55,7 @@ from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
 from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
-from mpqueue.stores.stats import Counters, stats_of
+from mpqueue.stores.stats import Counters, delayed_count, stats_of
 
 T = TypeVar("T", default=bytes)
 
@@ -627,7 +627,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         with self._state_lock:
             consumer = self._consumer
             return self._depth - (
-                len(consumer._in_flight) + len(consumer._delayed) if consumer else 0
+                len(consumer._in_flight) + delayed_count(consumer._delayed) if consumer else 0
             )
 
     def stats(self) -> Stats:

@@ -37,6 +37,17 @@ class Counters(defaultdict[str, int]):
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
 
+def delayed_count(delayed: list[tuple[float, int]]) -> int:
+    """Return how many items in a heap of (due time, seq) are not due yet."""
+    now, due, pending = time.monotonic(), 0, [0]
+    while pending:  # Visit only the due items, which are at the top of the heap.
+        index = pending.pop()
+        if index < len(delayed) and delayed[index][0] <= now:
+            due += 1
+            pending += 2 * index + 1, 2 * index + 2
+    return len(delayed) - due
+
+
 def stats_of(queue: StoreQueue[Any]) -> Stats:
     """Return a snapshot of the statistics. This reads the oldest item from the store."""
     oldest = next(entries.scan(queue.store, queue._prefix), None)
@@ -55,7 +66,7 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._in_flight),
-            scheduled_items=0 if consumer is None else len(consumer._delayed),
+            scheduled_items=0 if consumer is None else delayed_count(consumer._delayed),
             read_seq=queue._oldest if consumer is None else consumer._cursor,
         )
     if oldest is not None:

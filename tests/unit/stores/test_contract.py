@@ -278,6 +278,17 @@ def test_leases_expire(open_one: Open) -> None:
         assert len(q) == 0
 
 
+def test_due_retries_count_as_ready(open_one: Open) -> None:
+    q = open_one()
+    put(q, 5)
+    with q.consumer() as c:
+        for item, delay in zip(c.reserve_many(5), (3600, 0.02, 3600, 0.02, 0.02), strict=True):
+            item.nack(delay)
+        while q.qsize() < 3:
+            time.sleep(0.01)
+        assert (q.qsize(), q.stats().scheduled_items) == (3, 2)
+
+
 def test_delays_are_honored_and_survive_reopening(open_one: Open) -> None:
     q = open_one()
     q.put(b"far", delay=5000)
