@@ -81,16 +81,22 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
+/* Returns true if this is a suspect's last chance. Such an attempt is confirmed even if other items
+ * are in flight, so that a slow item cannot crash the consumer forever. */
+static bool is_last_chance(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    return entry->seq == consumer->isolation.seq &&
+           entry->attempts >= mpq_attempts_limit(consumer) + MPQ_ISOLATION_ATTEMPTS;
+}
+
 /* Withdraws the confirmation of the item that was alone in flight, because another item has joined
- * it. An isolated item stays confirmed, so that it cannot crash the consumer forever. */
+ * it. */
 static void end_alone(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
     const bool in_flight = entry->seq == consumer->alone && entry->state == MPQ_ENTRY_IN_FLIGHT;
-    if (in_flight && entry->seq == consumer->isolation.seq)
-        return;
     consumer->alone = 0;
-    if (in_flight) {
+    if (in_flight && !is_last_chance(consumer, entry)) {
         entry->confirmed = false;
         mpq_entry_store(consumer, entry);
     }
@@ -99,13 +105,13 @@ static void end_alone(struct mpq_consumer *consumer)
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (MPQ_UNLIKELY(consumer->alone != 0))
+    if (MPQ_UNLIKELY(consumer->alone != 0) && consumer->alone != entry->seq)
         end_alone(consumer);
     if (entry->attempts < UINT16_MAX)
         entry->attempts++;
     entry->uncounted = false;
     entry->confirmed = mpq_attempts_exhausted(consumer, entry->attempts) &&
-                       (consumer->in_flight == 1 || entry->seq == consumer->isolation.seq);
+                       (consumer->in_flight == 1 || is_last_chance(consumer, entry));
     if (entry->confirmed)
         consumer->alone = entry->seq;
     mpq_entry_store(consumer, entry);

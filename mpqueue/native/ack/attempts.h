@@ -6,6 +6,8 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
+#define MPQ_ISOLATION_ATTEMPTS 3u /* the most attempts beyond the limit that a suspect gets */
+
 /* Returns the word of the attempts table for `seq`, without its tag, or 0 if there is none. */
 static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
 {

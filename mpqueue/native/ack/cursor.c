@@ -440,6 +440,7 @@ static void *writer_main(void *argument)
             mpq_mutex_lock(&consumer->mutex);
             if (consumer->writer_stop)
                 break;
+            mpq_held_check_disk(consumer); /* Other programs can fill the disk at any time. */
         }
         if (!consumer->writer_sync_requested && !consumer->writer_reclaim_requested) {
             writer_idle(consumer);

@@ -33,6 +33,7 @@
 /* The mappings' pages are released after this many uses. The kernel maps up to 64 KiB on a page
  * fault, so small items add at most 64 MiB to the resident set. */
 #define READS_MAX 1024u
+#define DISK_MARGIN 3u /* segments that producers and compaction may need at any time */
 #define HOST_PAGE_MAX 65536u /* msync needs alignment to the host's page size */
 
 /* ---- segments */
@@ -109,6 +110,18 @@ void mpq_held_count_detached(struct mpq_consumer *consumer)
     for (uint32_t i = 0; i < count; i++)
         held->unfreed |= held->segments[i].items == 0;
     atomic_store(&control->held_segments, count);
+    mpq_held_check_disk(consumer);
+}
+
+void mpq_held_check_disk(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    const uint64_t detached = mpq_load(queue->control->held_segments);
+    struct statfs disk;
+    consumer->held.disk_short =
+        detached != 0 && queue->io->statfs(queue->io, mpq_dir_fd(queue), &disk) == 0 &&
+        disk.f_blocks != 0 &&
+        disk.f_bavail * (uint64_t)disk.f_bsize < (detached + DISK_MARGIN) * queue->segment_size;
 }
 
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,

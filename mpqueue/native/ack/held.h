@@ -30,6 +30,7 @@ struct mpq_held {
     uint64_t first_active; /* the lowest seq of a held entry that is not delayed, or 0 */
     uint64_t marks_end; /* All marks are below this position. */
     uint32_t reads; /* uses of the mappings since their pages were last released */
+    bool disk_short; /* See mpq_held_check_disk(). */
     bool emptied; /* A segment below the ack window has lost its last held item. */
     bool unfreed; /* Reclamation had to leave such a segment in place. */
 };
@@ -46,6 +47,10 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
 
 /* Updates control->held_segments and `unfreed`. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
+
+/* Sets `disk_short` if the detached segments take up a large part of the disk space that is left.
+ */
+void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns the segment's mapping for reading, and keeps the resident set of these mappings small. */
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,

@@ -12,12 +12,6 @@ static inline uint64_t mpq_now(const struct mpq_consumer *consumer)
     return consumer->queue->io->monotonic_ns(consumer->queue->io);
 }
 
-/* Returns true if deliveries may have leases and isolation has a time limit. */
-static inline bool mpq_deliveries_are_timed(const struct mpq_consumer *consumer)
-{
-    return !consumer->supervised && !consumer->ordered;
-}
-
 /* Returns the deadline that is `ns` nanoseconds from now. */
 uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns);
 

@@ -425,7 +425,7 @@ void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
  * They count as attempts only when mpq_count_attempt is called for them, so if the consumer dies,
  * items whose processing never started do not use up an attempt. The caller must call
  * mpq_count_attempt before it nacks, delays or dead-letters the item. `max_attempts` replaces the
- * queue's option for this consumer, and isolation has no time limit. */
+ * queue's option for this consumer. */
 void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
 /* Delivers all items in seq order, except those that were put with a delay. To that end, the retry
  * delays that earlier consumers set are ignored, deliveries have no lease, and isolation has no

@@ -32,7 +32,6 @@
 /* How long a clock reading is reused, in CPU ticks (about 10 us). */
 #define STAMP_TICKS (1u << 15)
 #define PREFETCH_BYTES 512u
-#define SMALL_SEGMENT_BYTES (512u * 1024u)
 #define SMALL_SEGMENT_MIN_RING 16u
 #define ROLL_MAX 16u /* maximum number of segments by which one claim advances the tail */
 
@@ -218,9 +217,9 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
     if (need > queue->segment_size)
         return (need + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1);
     const bool small = generation < mpq_load(queue->control->oldest_generation) &&
-                       need <= SMALL_SEGMENT_BYTES &&
+                       need <= MPQ_SMALL_SEGMENT_BYTES &&
                        mpq_load(queue->control->max_segments) >= SMALL_SEGMENT_MIN_RING;
-    return small ? mpq_min64(queue->segment_size, SMALL_SEGMENT_BYTES) : queue->segment_size;
+    return small ? mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES) : queue->segment_size;
 }
 
 /* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,

@@ -6,6 +6,8 @@
 #include "shm/lock.h"
 #include "shm/sigbus.h"
 
+#define MPQ_SMALL_SEGMENT_BYTES (512u * 1024u) /* used instead of segment_size to save space */
+
 enum mpq_need {
     MPQ_NEED_NOTHING,
     MPQ_NEED_LOCK,

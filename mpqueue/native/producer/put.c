@@ -216,6 +216,23 @@ static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call 
     return status;
 }
 
+/* Prepares the segment that copies need. If the disk has no room for it, a smaller one is tried,
+ * because moving items can free much more space than it takes. */
+static mpq_status prepare_for_copies(struct mpq_queue *queue, const struct mpq_item_in *items,
+                                     uint32_t count, const struct mpq_claim *claim,
+                                     const struct mpq_call *call, struct mpq_error *error)
+{
+    const mpq_status status =
+        mpq_segment_prepare_spare(queue, claim->need_generation, claim->need_bytes, call, error);
+    uint64_t bytes = MPQ_SEGMENT_FIRST + MPQ_PAGE - 1;
+    for (uint32_t i = 0; i < count; i++)
+        bytes += MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length);
+    bytes = mpq_max64(bytes & ~(uint64_t)(MPQ_PAGE - 1), MPQ_SMALL_SEGMENT_BYTES);
+    return status == MPQ_NO_SPACE && bytes < claim->need_bytes
+               ? mpq_segment_prepare_spare(queue, claim->need_generation, bytes, call, error)
+               : status;
+}
+
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
                             uint32_t count, struct mpq_dedup_batch *keyed,
                             enum mpq_claim_kind claim_kind, const struct mpq_call *call,
@@ -239,10 +256,10 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
-            status = (claim_kind == MPQ_CLAIM_COPY
-                          ? mpq_segment_prepare_spare
-                          : mpq_segment_prepare)(queue, attempt.claim.need_generation,
-                                                 attempt.claim.need_bytes, call, error);
+            status = claim_kind == MPQ_CLAIM_COPY
+                         ? prepare_for_copies(queue, items, count, &attempt.claim, call, error)
+                         : mpq_segment_prepare(queue, attempt.claim.need_generation,
+                                               attempt.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
             /* The new high-water mark is computed from the tail and can never be lowered, so verify

@@ -10,7 +10,7 @@
 #include "shm/sigbus.h"
 #include "log/disk_usage.h"
 #include "log/segment.h"
-#include "ack/timer.h"
+#include "retry/lease.h"
 #include "consumer/consumer.h"
 #include "queue/delay_index.h"
 
@@ -239,8 +239,8 @@ void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats)
         return;
     }
     struct mpq_consumer *consumer = mpq_consumer_retain(queue);
-    if (consumer != NULL) { /* Do not wait for the cursor writer thread to end the delays. */
-        (void)mpq_delays_poll(consumer, NULL);
+    if (consumer != NULL) { /* Count the items whose delay or lease has just ended as ready. */
+        (void)mpq_deadlines_poll(consumer, NULL);
         mpq_consumer_free(consumer);
     }
     struct mpq_guard guard;

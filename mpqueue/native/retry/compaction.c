@@ -1,9 +1,9 @@
 /* compaction.c - Free segments that contain only a few delayed items.
  *
- * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments,
- * producers find the queue full although it contains little data. The consumer then moves the items
- * of the sparsest segment to the tail, as in requeue.c, one batch at a time. Delivery never depends
- * on compaction.
+ * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments or
+ * the disk, producers find the queue full although it contains little data. The consumer then moves
+ * the items of the sparsest segment to the tail, as in requeue.c, one batch at a time. Delivery
+ * never depends on compaction.
  *
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
  *     each compacted segment frees more space than its copies take.
@@ -27,14 +27,14 @@ static uint64_t copy_bytes(const struct mpq_held_segment *segment)
     return segment->bytes + (uint64_t)segment->items * COPY_GROWTH;
 }
 
-/* Returns the detached segment to compact, or NULL. Space is short if three quarters of the allowed
- * segments are in use, and at least one quarter because of held items. */
+/* Returns the detached segment to compact, or NULL. Space is short if the disk is nearly full, or
+ * if three quarters of the allowed segments are in use and at least one quarter are detached. */
 static const struct mpq_held_segment *select_segment(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
     const uint64_t limit = mpq_load(queue->control->max_segments) - 1;
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
-    if (MPQ_LIKELY(4 * (uint64_t)consumer->held.count < limit))
+    if (MPQ_LIKELY(4 * (uint64_t)consumer->held.count < limit && !consumer->held.disk_short))
         return NULL;
     const struct mpq_held_segment *sparsest = NULL;
     uint64_t detached = 0;
@@ -49,7 +49,8 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
             sparsest = segment;
     }
     const uint64_t ring = MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 - oldest;
-    return 4 * (ring + detached) >= 3 * limit && 4 * detached >= limit ? sparsest : NULL;
+    const bool ring_short = 4 * (ring + detached) >= 3 * limit && 4 * detached >= limit;
+    return ring_short || consumer->held.disk_short ? sparsest : NULL;
 }
 
 bool mpq_compaction_due(const struct mpq_consumer *consumer)

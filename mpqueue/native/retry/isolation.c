@@ -3,11 +3,12 @@
  * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
  * an item that has reached max_attempts, but whose last attempt is unconfirmed for that reason (see
  * ack/attempts.c). A suspect gets one more attempt with no other item in flight, so only the item
- * that crashes the consumer again becomes a dead letter.
+ * that crashes the consumer again becomes a dead letter. If other items join a slow suspect and the
+ * consumer crashes, the item remains a suspect, up to MPQ_ISOLATION_ATTEMPTS times.
  *
- * I1. A suspect holds back other items for at most ISOLATION_NS, so an application that waits for
- *     another item before it settles the suspect does not stall. Supervisors and ordered consumers
- *     never wait in that way, so their suspects stay alone however long they take.
+ * I1. A suspect holds back other items for at most ISOLATION_NS, so neither a slow suspect nor an
+ *     application that needs a second item causes a stall. The exception is an ordered consumer,
+ *     for which no item may overtake another.
  * I2. Two suspects are never in flight together. */
 #include "retry/isolation.h"
 
@@ -46,9 +47,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     /* Do not restart the time limit while other items stay in flight. One long job would otherwise
      * stop all deliveries once for each suspect. */
     if (consumer->in_flight == 0 || isolation->until_ns == 0)
-        isolation->until_ns = mpq_deliveries_are_timed(consumer)
-                                  ? mpq_deadline_after(consumer, ISOLATION_NS)
-                                  : UINT64_MAX;
+        isolation->until_ns =
+            consumer->ordered ? UINT64_MAX : mpq_deadline_after(consumer, ISOLATION_NS);
     isolation->waiting = consumer->in_flight != 0 && mpq_now(consumer) < isolation->until_ns;
     if (isolation->waiting)
         return MPQ_EMPTY;

@@ -17,7 +17,7 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
     /* mpq_process_deadlines() has normally reserved the memory, and has reported any failure. */
-    if (ns != 0 && mpq_deliveries_are_timed(consumer) &&
+    if (ns != 0 && !consumer->supervised && !consumer->ordered &&
         mpq_heap_reserve(consumer->queue->io, &consumer->leases))
         mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
 }
@@ -45,6 +45,14 @@ mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error
     const mpq_status status = mpq_has_leases(consumer) ? expire_leases(consumer, error) : MPQ_OK;
     return status == MPQ_OK && consumer->delays.count != 0 ? mpq_delays_expire(consumer, error)
                                                            : status;
+}
+
+mpq_status mpq_deadlines_poll(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    status = mpq_process_deadlines(consumer, error);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
 }
 
 mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

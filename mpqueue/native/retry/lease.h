@@ -19,4 +19,7 @@ static inline bool mpq_has_leases(const struct mpq_consumer *consumer)
  * before looking for an item to deliver. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 
+/* Like mpq_process_deadlines(), but the caller holds no lock. */
+mpq_status mpq_deadlines_poll(struct mpq_consumer *consumer, struct mpq_error *error);
+
 #endif

@@ -184,8 +184,7 @@ def test_a_command_that_kills_exec_takes_no_other_item_with_it(rig: Rig, limit: 
 
 
 @pytest.mark.exhaustive
-def test_a_suspect_runs_alone_for_as_long_as_it_takes(rig: Rig, barrier: Barrier) -> None:
-    """Other consumers isolate a suspect for only 10 seconds."""
+def test_a_slow_suspect_withholds_only_other_suspects(rig: Rig, barrier: Barrier) -> None:
     rig.q.put_many([b"x"] * 2)
     arguments = ("--max-attempts", 1, "-j", 2, "--until-empty", "--")
     process = rig.start(*arguments, *barrier.command)
@@ -193,9 +192,12 @@ def test_a_suspect_runs_alone_for_as_long_as_it_takes(rig: Rig, barrier: Barrier
     process.kill()
     process.wait()
     rig.q.put(b"new")
-    script = "echo $MPQUEUE_SEQ >>ran; [ $MPQUEUE_SEQ != 1 ] || { sleep 11; echo done >>ran; }"
+    script = """
+    echo $MPQUEUE_SEQ >>ran
+    [ $MPQUEUE_SEQ != 1 ] || { until grep -q 3 ran; do sleep 0.1; done; echo done >>ran; }
+    """
     rig.run(*arguments, "sh", "-c", script)
-    assert rig.lines("ran") == ["1", "done", "2", "3"]
+    assert rig.lines("ran") == ["1", "3", "done", "2"]
 
 
 def test_the_largest_item_becomes_a_dead_letter_after_max_item_is_lowered(rig: Rig) -> None:

@@ -403,3 +403,46 @@ while True:
     with mpqueue.Queue(path) as queue:  # A producer killed during a put leaves a gap.
         assert delivered + queue.stats().claim_gaps >= accepted > 0
     assert not [name for name in os.listdir(path) if name.startswith("preparing")]
+
+
+def test_a_few_delayed_items_do_not_fill_the_disk(disk: Path) -> None:
+    """The disk holds far fewer segments than max_segments allows."""
+    with mpqueue.Queue(disk / "q", segment_size=1 << 20) as q, q.consumer() as c:
+        for _ in range(30):
+            q.put(b"later", delay=3600)
+            for _ in range(4):
+                q.put(bytes(250_000))
+                c.reserve().ack()
+            c.checkpoint()
+            assert c.reserve(timeout=0) is None
+        assert q.stats().scheduled_items == 30
+    mpqueue.destroy(disk / "q")
+
+
+def test_compaction_needs_less_than_a_segment_of_free_space(disk: Path) -> None:
+    run(
+        FILL
+        + """
+with mpqueue.Queue(args[0], segment_size=1 << 20, keep_segments=0) as q, q.consumer() as c:
+    for _ in range(2):
+        q.put(b"later", delay=3600)
+        for _ in range(4):
+            q.put(bytes(250_000))
+            c.reserve().ack()
+    c.checkpoint()
+    assert q.stats().items_moved == 0
+    fill(700_000)
+    for size in 100_000, 1000, 0:  # Leave no room in the last segment.
+        try:
+            while True:
+                q.put(bytes(size))
+        except mpqueue.NoSpace:
+            pass
+    c.checkpoint()
+    c.reserve(timeout=0).ack()
+    while c.take(timeout=0) is not None and q.stats().items_moved == 0:
+        pass
+    assert q.stats().items_moved != 0
+""",
+        disk / "spool",
+    )

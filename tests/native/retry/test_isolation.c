@@ -100,11 +100,47 @@ static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
     end();
 }
 
+/* Lets another process reserve suspect 0, wait out the time limit, reserve item `other` and die. */
+static void crash_beside(uint32_t other)
+{
+    int status;
+    detach();
+    const pid_t child = fork();
+    if (child == 0) {
+        attach();
+        (void)take(0);
+        monotonic += LIMIT;
+        (void)take(other);
+        raise(SIGKILL);
+    }
+    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) &&
+          WTERMSIG(status) == SIGKILL);
+    attach();
+}
+
+static void a_slow_suspect_that_was_not_alone_gets_three_more_attempts(void)
+{
+    start(4, 1);
+    PUT(0, 8, 0);
+    PUT(1, 8, 0);
+    crash_with(0, 2);
+    for (uint32_t other = 2; other < 5; other++) {
+        PUT(other, 8, 0);
+        crash_beside(other);
+    }
+    for (uint32_t id = 1; id < 5; id++)
+        ack(take(id));
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
     RUN(only_the_suspect_that_crashes_again_becomes_a_dead_letter);
     RUN(a_suspect_withholds_other_items_for_a_limited_time);
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
+    RUN(a_slow_suspect_that_was_not_alone_gets_three_more_attempts);
     return 0;
 }

@@ -275,3 +275,12 @@ def test_expired_lease_counter_survives_a_reboot(spool: Path, run_python: RunPyt
             assert q.stats().recoveries == 1
     """
     run_python(script, spool)
+
+
+def test_an_item_whose_lease_has_expired_counts_as_ready(open_queue: OpenQueue) -> None:
+    q = open_queue(lease_timeout=3600)
+    q.put(b"x")
+    with q.consumer() as c:
+        item = c.reserve()
+        item.extend_lease(0)
+        assert (q.qsize(), q.empty(), q.stats().reserved_items) == (1, False, 0)
