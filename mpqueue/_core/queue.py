@@ -354,9 +354,22 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Return whether `capacity`, `max_bytes` or `max_segments` leaves no space for an item.
 
         The result is only advisory. It assumes an item of the average size of the unacked items.
+        For `max_segments`, it assumes the average size of all items put, if that is larger.
         """
-        now = self._stats()
-        return sizing.is_full(now["free_bytes"], now["backlog_bytes"], now["depth"])
+        now, options = self._stats(), self.options
+        free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
+        if sizing.is_full(free, backlog, depth):
+            return True
+        # A few small, slow items can keep every segment in use, so they are not a fair sample.
+        average = sizing.average_frame(backlog, depth)
+        limited_by_segments = (
+            now["segments"] >= options.max_segments - 1
+            and not (options.capacity and free >= (options.capacity - depth) * average)
+            and not (options.max_bytes and free >= options.max_bytes - backlog)
+        )
+        return bool(depth and limited_by_segments) and sizing.is_full(
+            free, now["enqueued_bytes"], now["enqueued_items"]
+        )
 
     def _exhausted(self) -> bool:
         return sizing.is_full(self._stats()["free_bytes"], 0, 0)

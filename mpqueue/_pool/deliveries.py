@@ -181,8 +181,9 @@ class Deliveries:
         """Postpone dead-lettering an item, because settling the other items can free space."""
         if item.id not in self._rejected:
             self._rejected[item.id] = reason
+            summary, _, details = reason.partition("\n")
             self._monitor.report(
-                f"{describe([item])}: {reason}; cannot dead-letter it yet: {error}"
+                f"{describe([item])}: {summary}; cannot dead-letter it yet: {error}", details
             )
         elif self._policy.until_empty and len(self.consumer.queue) <= len(self._rejected):
             self.release([item])

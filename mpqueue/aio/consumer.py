@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
+import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
@@ -19,6 +21,7 @@ from typing_extensions import TypeVar
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
+from mpqueue._native import is_shutdown
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
@@ -63,6 +66,7 @@ class AsyncConsumer(Generic[T]):
         self._options = options
         self._consumer: Consumer[T] | None = None
         self._closing = False
+        self._shutdown = threading.Event()
         self._close_job: CloseJob | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiters: Waiters = OrderedDict()
@@ -94,7 +98,8 @@ class AsyncConsumer(Generic[T]):
                 if deadline is not None and next_wait(deadline) == 0:
                     raise
             else:
-                self._close_job = CloseJob(self._threads, self._consumer.close)
+                close = partial(_close, self._consumer, self._shutdown)
+                self._close_job = CloseJob(self._threads, close)
         if self._closing:  # close() ran while the consumer was still being opened.
             await self.close()
             raise self._closed_error()
@@ -114,6 +119,8 @@ class AsyncConsumer(Generic[T]):
         if self._threads.forked():
             return
         self._closing = True
+        if is_shutdown(sys.exception()):
+            self._shutdown.set()
         while self._waiters:
             future, _ = self._waiters.popitem(last=False)
             if not future.done():
@@ -429,6 +436,17 @@ class _Items(LoopState[T]):
         self._end_step(None)
         self._finished = True
         raise StopAsyncIteration
+
+
+def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
+    """Close a consumer in a worker thread, which cannot see why the event loop is closing it."""
+    # close() refunds the attempts of the items in flight if it runs while an exit is handled.
+    with contextlib.suppress(SystemExit):
+        try:
+            if shutdown.is_set():
+                raise SystemExit
+        finally:
+            consumer.close()
 
 
 def _as_list(found: Any) -> list[Item[Any]]:

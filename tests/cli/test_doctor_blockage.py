@@ -71,7 +71,9 @@ def test_segments_that_held_items_keep_in_use(spool: Path, remedy: str) -> None:
                 held.append(c.reserve())
                 q.put_nowait(bytes(40_000))
                 c.take()
-        assert "are kept only for slow" in _blocked(spool)
+        assert q.full()
+        in_use = f"of the {q.stats().segments} segments in use are kept only for slow"
+        assert in_use in _blocked(spool)
         assert f"; settle the {len(held)} items in flight, or run" in _blocked(spool)
         if remedy == "set":
             _apply_remedy(spool)
@@ -86,6 +88,25 @@ def test_segments_that_held_items_keep_in_use(spool: Path, remedy: str) -> None:
                 assert other.reserve(0) is None
         q.put(bytes(40_000), timeout=30)
         assert main(["doctor", str(spool)]) == 0
+
+
+def test_a_full_disk_with_segments_kept_for_held_items(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16) as q, q.consumer() as c:
+        held = []
+        for _ in range(8):
+            q.put(b"held")
+            held.append(c.reserve())
+            q.put(bytes(40_000))
+            c.take()
+        c.checkpoint()
+        disk = list(os.statvfs(spool))
+        disk[4] = 0  # f_bavail
+        monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
+        assert re.search("kept only for slow.*, or settle the 8 items", _blocked(spool))
+        assert not any("max_bytes" in entry.text for entry in doctor.examine(str(spool)))
+        c.ack_many(held)
 
 
 def test_a_full_dead_letter_queue(spool: Path) -> None:

@@ -238,7 +238,7 @@ class _Importer:
                 if self._is_draining():
                     deadline = time.monotonic() + _STALL_S
                 elif time.monotonic() >= deadline:
-                    output.report(f"no consumer is freeing space; resume with --skip {self._done}")
+                    output.report(f"{self._stall_cause()}; resume with --skip {self._done}")
                     raise
                 if not self._waited:
                     self._waited = True
@@ -251,6 +251,14 @@ class _Importer:
     def _is_draining(self) -> bool:
         stats = self._queue.stats()
         return stats.consumer_attached and stats.depth > stats.scheduled_items
+
+    def _stall_cause(self) -> str:
+        stats = self._queue.stats()
+        if stats.depth and stats.scheduled_items >= stats.depth:
+            return "every item in the queue is delayed, so no space is freed until one is due"
+        if stats.consumer_attached:
+            return "the consumer has no items to remove"
+        return "no consumer is freeing space"
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.

@@ -346,8 +346,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         PyObject *kind = PyTuple_GetItem(args, 0);
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
         const bool failed = !is_shutdown(value);
-        /* GeneratorExit and cancellation count as failures, because a failure or timeout of the
-         * item can cause them. */
+        /* Outside a shutdown, GeneratorExit and cancellation count as failures, because a failure
+         * or timeout of the item can cause them. */
         if (failed)
             item_record_failure(self, kind, value);
         if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
@@ -725,7 +725,8 @@ static PyType_Slot item_slots[] = {
      "closed, the delivery counts only if processing had started: the `with` block was entered,\n"
      "or `value`, `body`, `headers` or `key` was read. It never counts if the block or the\n"
      "consumer is ended by `KeyboardInterrupt`, or by `SystemExit` with status 0, 130 or 143\n"
-     "that was not raised while handling an error.\n\n"
+     "that was not raised while handling an error, or is canceled because `asyncio.run()` is\n"
+     "stopping for one of these reasons or because its main coroutine has returned.\n\n"
      "Example::\n\n"
      "    for item in consumer:\n"
      "        with item:\n"

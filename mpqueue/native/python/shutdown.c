@@ -17,10 +17,8 @@ static bool is_shutdown_status(PyObject *code)
     return code == Py_None || status == 0 || status == 128 + SIGINT || status == 128 + SIGTERM;
 }
 
-bool is_shutdown(PyObject *error)
+static bool is_orderly_exit(PyObject *error)
 {
-    if (!error || !PyExceptionInstance_Check(error))
-        return false;
     if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit))
         return PyErr_GivenExceptionMatches(error, PyExc_KeyboardInterrupt);
     /* `except Exception: sys.exit()` reports a failure, although its status is 0. */
@@ -33,6 +31,67 @@ bool is_shutdown(PyObject *error)
     const bool result = !after_error && code && is_shutdown_status(code);
     Py_XDECREF(code);
     return result;
+}
+
+/* Replace `object` with one of its attributes. NULL is passed through, so calls can be nested. */
+static PyObject *take_attribute(PyObject *object, const char *name)
+{
+    PyObject *value = object ? PyObject_GetAttrString(object, name) : NULL;
+    Py_XDECREF(object);
+    return value;
+}
+
+static bool frame_runs(PyObject *frame, const char *function)
+{
+    PyObject *name = take_attribute(PyObject_GetAttrString(frame, "f_code"), "co_qualname");
+    const bool result = name && PyUnicode_CompareWithASCIIString(name, function) == 0;
+    Py_XDECREF(name);
+    PyErr_Clear();
+    return result;
+}
+
+static PyObject *frame_local(PyObject *frame, const char *name)
+{
+    PyObject *locals = PyObject_GetAttrString(frame, "f_locals");
+    PyObject *value = locals ? PyMapping_GetItemString(locals, name) : NULL;
+    Py_XDECREF(locals);
+    return value;
+}
+
+/* Return whether the asyncio.run() that is calling us is canceling its tasks in order to stop.
+ *
+ * A task cannot tell this cancellation from a timeout, and asyncio has no public way to ask, so
+ * this inspects the frame of the asyncio.Runner. If that fails, the attempt is counted. */
+static bool asyncio_is_stopping(void)
+{
+    bool stopping = false;
+    PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame());
+    for (; frame && frame != Py_None && !stopping; frame = take_attribute(frame, "f_back")) {
+        PyObject *found = NULL;
+        if (frame_runs(frame, "Runner.run")) { /* Ctrl-C cancels the main task. */
+            found = take_attribute(frame_local(frame, "self"), "_interrupt_count");
+            stopping = found && PyObject_IsTrue(found) == 1;
+        } else if (frame_runs(frame, "Runner.__exit__")) { /* The remaining tasks are canceled. */
+            found = frame_local(frame, "exc_val");
+            stopping = found && (found == Py_None || is_orderly_exit(found));
+        }
+        Py_XDECREF(found);
+        PyErr_Clear();
+    }
+    Py_XDECREF(frame);
+    PyErr_Clear();
+    return stopping;
+}
+
+bool is_shutdown(PyObject *error)
+{
+    if (!error || !PyExceptionInstance_Check(error))
+        return asyncio_is_stopping();
+    if (PyErr_GivenExceptionMatches(error, PyExc_SystemExit) ||
+        PyErr_GivenExceptionMatches(error, PyExc_KeyboardInterrupt))
+        return is_orderly_exit(error);
+    /* CancelledError is not an Exception. */
+    return !PyErr_GivenExceptionMatches(error, PyExc_Exception) && asyncio_is_stopping();
 }
 
 PyObject *module_is_shutdown(PyObject *Py_UNUSED(module), PyObject *error)

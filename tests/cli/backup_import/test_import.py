@@ -587,3 +587,14 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
                 b"3",
                 b"4",
             ]
+
+
+def test_import_says_that_a_full_queue_has_only_delayed_items(
+    run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(import_, "_POLL_S", 0.001)
+    monkeypatch.setattr(import_, "_STALL_S", 0.0)
+    with mpqueue.Queue(spool, capacity=1) as queue, queue.consumer():
+        queue.put(b"later", delay=3600)
+        code, _, stderr = run("import", spool, stdin=b'{"body": "x"}\n')
+    assert (code, "every item in the queue is delayed" in stderr) == (6, True), stderr

@@ -143,9 +143,9 @@ def _location(view: Inspection) -> Iterator[Advice]:
             f"{count(sparse, 'segment', 'are')} not fully allocated, so a put can fail partway "
             "if the disk fills up"
         )
-        yield Advice("warning", "space", text)
+        yield Advice("warning", "allocation", text)
     else:
-        yield Advice("ok", "space", "disk space is allocated for all existing segments")
+        yield Advice("ok", "allocation", "the existing segment files are fully allocated")
 
 
 def filesystem(path: Path) -> str:
@@ -317,7 +317,12 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
         f"by {output.human_bytes(growth)}"
     )
     if free < growth:
-        text += ". Puts fail when the disk is full, so free some space or set a lower max_bytes"
+        text += ". Puts fail when the disk is full, so free some space"
+        # max_bytes does not limit detached segments, and lowering it frees no space.
+        if blockage.detached_segments(view):
+            text += f"; {blockage.describe_detached(view)}"
+        elif free >= options["segment_size"]:
+            text += " or set a lower max_bytes"
     yield Advice("warning" if free < growth else "ok", "disk", text)
 
 

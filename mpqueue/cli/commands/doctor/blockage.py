@@ -41,7 +41,7 @@ def command(view: Inspection, subcommand: str, *words: str) -> str:
 def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
     yield from limits(view, counts, now)
-    yield from _disk(view)
+    yield from _disk(view, now)
     if now is not None:
         yield from _consumer(view, now)
         yield from _stalled_processes(view)
@@ -73,9 +73,7 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
     detached = detached_segments(view) if "max_segments" in reached else 0
     if detached:
-        text += (
-            f"; {count(detached, 'segment', 'are')} kept only for slow, delayed or retried items"
-        )
+        text += f"; {describe_detached(view)}"
     text += f"; {_ways_to_free_space(now, detached)}"
     if assignments := _valid_assignments(changes, options):
         text += f", or run {command(view, 'set', *assignments)}"
@@ -101,6 +99,16 @@ def detached_segments(view: Inspection) -> int:
     """Return the number of detached segments, or 0 if the queue awaits recovery."""
     control = view.source.control
     return 0 if control is None else int(control.values["held_segments"])
+
+
+def describe_detached(view: Inspection) -> str:
+    """Say how many of the segments in use are detached. There must be at least one."""
+    assert view.source.control is not None
+    values, detached = view.source.control.values, detached_segments(view)
+    tail, _ = layout.position_parts(view.source.control.tail["position"])
+    in_use = count(tail + 1 - values["oldest_generation"] + detached, "segment")
+    verb = "is" if detached == 1 else "are"
+    return f"{detached} of the {in_use} in use {verb} kept only for slow, delayed or retried items"
 
 
 def _segment_files(view: Inspection) -> int:
@@ -137,16 +145,21 @@ def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> l
     return []
 
 
-def _disk(view: Inspection) -> Iterator[str]:
+def _disk(view: Inspection, now: Stats | None) -> Iterator[str]:
     disk = os.statvfs(view.path)
     free, needed = disk.f_bavail * disk.f_frsize, view.options["segment_size"]
     if disk.f_flag & os.ST_RDONLY:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
     elif free < needed:
-        yield (
+        text = (
             f"the disk has {output.human_bytes(free)} free, so puts fail when they need a new "
-            f"segment; free at least {output.human_bytes(needed)}"
+            "segment; "
         )
+        remedy = f"free at least {output.human_bytes(needed)}"
+        if detached := detached_segments(view):
+            text += f"{describe_detached(view)}; "
+            remedy += f", or {_ways_to_free_space(now, detached)}"
+        yield text + remedy
     elif disk.f_files and not disk.f_favail:
         yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
 
