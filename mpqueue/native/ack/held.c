@@ -117,11 +117,9 @@ void mpq_held_check_disk(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     const uint64_t detached = mpq_load(queue->control->held_segments);
-    struct statfs disk;
     consumer->held.disk_short =
-        detached != 0 && queue->io->statfs(queue->io, mpq_dir_fd(queue), &disk) == 0 &&
-        disk.f_blocks != 0 &&
-        disk.f_bavail * (uint64_t)disk.f_bsize < (detached + DISK_MARGIN) * queue->segment_size;
+        detached != 0 && mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)) <
+                             (detached + DISK_MARGIN) * queue->segment_size;
 }
 
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,

@@ -99,6 +99,13 @@ int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name)
     return 0;
 }
 
+uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd)
+{
+    struct statfs fs;
+    return io->statfs(io, fd, &fs) == 0 && fs.f_blocks != 0 ? fs.f_bavail * (uint64_t)fs.f_bsize
+                                                            : UINT64_MAX;
+}
+
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd)
 {
     struct statfs fs;

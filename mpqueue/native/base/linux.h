@@ -20,6 +20,10 @@ void mpq_process_name(mpq_io *io, char name[16]);
  * it can, and otherwise to the filesystem's type name. Returns 0, or -1 with errno set. */
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name);
 
+/* Returns the bytes that an unprivileged process can still allocate on the filesystem that contains
+ * `fd`, or UINT64_MAX if that is unknown. */
+uint64_t mpq_filesystem_free_bytes(mpq_io *io, int fd);
+
 /* On btrfs, disables copy-on-write for new files in the directory. Returns 0, or -1 on failure. */
 int mpq_filesystem_disable_cow(mpq_io *io, int dirfd);
 

@@ -5,7 +5,7 @@ include ../../support/core.mk
 .PHONY: all clean
 all: $(BUILD)/powercut
 
-$(BUILD)/powercut: $(wildcard *.[ch]) $(CORE_HEADERS) $(fast_core)
+$(BUILD)/powercut: $(wildcard *.[ch]) ../crash/order.h $(CORE_HEADERS) $(fast_core)
 	$(CC) $(FLAGS) $(FAST) $(filter-out %.h,$^) -o $@
 
 clean:

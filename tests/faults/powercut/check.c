@@ -17,6 +17,7 @@
 
 #include "base/io.h"
 
+#include "../crash/order.h"
 #include "check.h"
 
 #define SECOND 1000000000ull
@@ -187,10 +188,9 @@ static void drain(struct check *check, struct mpq_queue *queue, struct mpq_consu
     uint64_t last = 0;
     while (next(check, queue, consumer, &item)) {
         const uint32_t id = receive(check, &item, seen, dead);
-        if (item.seq <= last)
+        if (!is_in_order(&item, &last))
             fail(check, "seq %llu delivered after %llu", (unsigned long long)item.seq,
                  (unsigned long long)last);
-        last = item.seq;
         check->verdict->delivered++;
         mpq_segment_release(item.segment);
         note(check, position(check), ACK_ATTEMPTED, id, item.seq);
