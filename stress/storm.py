@@ -296,7 +296,10 @@ class Storm:
         """Sample the resource usage of the long-lived processes and the queue directory."""
         for child in self.children.of("steady-producer", "steady-consumer"):
             self.monitors[child.kind].add(sample(child.pid))
-        self.monitors["queue"].add(sample_queue(self.queue))
+        # Detached segments are not a leak. Their number follows that of the waiting retries.
+        control = Control(self.queue)
+        self.monitors["queue"].add({"files": sample_queue(self.queue)["files"] - control.detached})
+        control.close()
 
     def _inject_faults(self) -> None:
         started_at = self.progress_at = time.monotonic()

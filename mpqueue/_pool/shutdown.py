@@ -6,6 +6,7 @@ settling items.
 
 from __future__ import annotations
 
+import math
 import signal
 import threading
 import time
@@ -28,7 +29,7 @@ class Shutdown:
     def __init__(self, *wake_on: int) -> None:
         self._writer: socket | None = None
         self._wake_on = wake_on
-        self._first_at = 0.0
+        self._handled_at = -math.inf
         self.requested = False
         self.signal = 0
         """The most recent termination signal, or 0 if none has arrived."""
@@ -69,8 +70,11 @@ class Shutdown:
         if number in self._wake_on:
             return
         now = time.monotonic()
-        if not self.signal:
-            self._first_at = now
-        self.signal = number
-        self.request(immediate=now - self._first_at > DUPLICATE_WINDOW_S)
+        repeated, self.signal = bool(self.signal), number
+        # Return at once for a duplicate. Python runs a handler inside a running one, so a slow
+        # handler would exceed the recursion limit in a flood of signals.
+        if now - self._handled_at <= DUPLICATE_WINDOW_S:
+            return
+        self._handled_at = now
+        self.request(immediate=repeated)
         self._on_signal()

@@ -8,7 +8,8 @@
  * Items are delivered in seq order, but a compacted item may take the place of its original. */
 static inline bool is_in_order(const struct mpq_item *item, uint64_t *last)
 {
-    const bool in_place = item->origin_seq != 0 && item->origin_seq >= *last;
+    const bool in_place =
+        item->origin_seq != 0 && item->origin_seq < item->seq && item->origin_seq >= *last;
     const uint64_t place = in_place ? item->origin_seq : item->seq;
     if (place < *last)
         return false;
