@@ -171,13 +171,13 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 /* Finds when the first scanned item that is ready or in flight became ready. */
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
-    uint64_t position = mpq_load(pass->queue->control->active_held_position);
-    /* The item at the window start is never delayed, because a delayed item would be held. */
-    if (position == 0 && pass->consumer->window_position < read_position)
-        position = pass->consumer->window_position;
+    const uint64_t position = mpq_load(pass->queue->control->active_held_position);
+    if (position == 0) { /* The search is short, because a delayed item would have been held. */
+        (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
+        return;
+    }
     struct mpq_frame_walk walk = {
-        .segment =
-            position != 0 ? mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL) : NULL,
+        .segment = mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL),
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
     if (walk.segment != NULL && mpq_frame_walk_next(pass->queue, &walk) &&

@@ -80,3 +80,13 @@ def test_compaction_lets_a_ready_item_through_after_one_batch(open_queue: OpenQu
             if q.stats().items_moved != 0:
                 return
     pytest.fail("no segment was compacted")
+
+
+def test_the_first_item_of_a_segment_has_an_age_while_in_flight(open_queue: OpenQueue) -> None:
+    q = open_queue(segment_size=SEGMENT, durability="none")
+    with q.consumer() as c:
+        q.put(bytes(30_000))
+        c.reserve().ack()
+        q.put(bytes(30_000))
+        with c.reserve():
+            assert q.stats().oldest_ready_age_seconds > 0
