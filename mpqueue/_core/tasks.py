@@ -440,7 +440,7 @@ class Tasks:
         seconds until the caller's timeout.
         """
         withheld = stats.ready_items and self._at_limit()
-        full = not stats.scheduled_items and _out_of_space(queue)
+        full = not stats.delayed_items and _out_of_space(queue)
         suspect = self._suspect()
         if not (self._count and (withheld or full)) or (self._lease < math.inf and not suspect):
             self._stall = None

@@ -75,7 +75,7 @@ class Stats:
         ready_items: The number of items that are ready for delivery.
         reserved_items: The number of items in flight.
         reserved_bytes: The frame bytes of items in flight.
-        scheduled_items: The number of delayed items that are not due yet.
+        delayed_items: The number of delayed items that are not due yet.
         unsynced_items: The maximum number of items that a power failure could lose now, including
             puts in progress.
         unsynced_bytes: The frame bytes of unsynced items.
@@ -159,7 +159,7 @@ class Stats:
     ready_items: int
     reserved_items: int
     reserved_bytes: int
-    scheduled_items: int
+    delayed_items: int
     unsynced_items: int
     unsynced_bytes: int
     oldest_ready_age_seconds: float

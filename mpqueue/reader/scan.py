@@ -306,9 +306,9 @@ class Scan:
 
         The number of items in that newer segment is unknown, so the caller reports one lost item.
         """
-        mark = self._source.meta.generation_mark - layout.GENERATION_BLOCK
+        used = self._source.meta.generation_mark - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._window_position)
-        return self._nothing_left and mark > max(0, layout.position_parts(position)[0])
+        return self._nothing_left and used > max(0, layout.position_parts(position)[0])
 
 
 def start_after_detached(source: Source) -> tuple[int, int] | None:

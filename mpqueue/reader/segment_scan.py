@@ -360,10 +360,10 @@ class SegmentScan:
             return
         seqs = words[1::4][:count]
         sizes = words[2::4][:count]
-        mark = max(self._source.meta.seq_mark, self.last_seq + 1)
+        max_seq = max(self._source.meta.seq_mark, self.last_seq + 1)
         total = (sizes & 0xFFFFFFFF) + ((sizes >> 32) & 0xFFFF)
         fits = seqs >= numpy.uint64(self.last_seq + 1)
-        fits &= (seqs <= numpy.uint64(mark)) & (total < numpy.uint64(self._segment.size))
+        fits &= (seqs <= numpy.uint64(max_seq)) & (total < numpy.uint64(self._segment.size))
         for index in numpy.nonzero(fits)[0]:
             yield int(index) * 32
 

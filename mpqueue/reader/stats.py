@@ -90,7 +90,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         delayed, ready_since = read_delays(
             view.source, control, member_stats["consumer_attached"], now
         )
-    scheduled = min(depth, delayed)
+    delayed = min(depth, delayed)
     floor = consumer["first_held"] or consumer["window_start"]
     live, kept = _files(control)
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
@@ -103,8 +103,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "enqueued_bytes": tail["bytes"],
         "depth": depth,
         "backlog_bytes": backlog,
-        "scheduled_items": scheduled,
-        "ready_items": max(0, depth - gauges["reserved_items"] - scheduled),
+        "delayed_items": delayed,
+        "ready_items": max(0, depth - gauges["reserved_items"] - delayed),
         "unsynced_items": min(depth, max(0, tail["items"] - values["durable_items"])),
         "unsynced_bytes": min(backlog, max(0, tail["bytes"] - values["durable_bytes"])),
         "floor": floor,

@@ -66,14 +66,14 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._in_flight),
-            scheduled_items=0 if consumer is None else delayed_count(consumer._delayed),
+            delayed_items=0 if consumer is None else delayed_count(consumer._delayed),
             read_seq=queue._oldest if consumer is None else consumer._cursor,
         )
     if oldest is not None:
         now["floor"], entry = oldest[0], entries.unpack(oldest[1])
         if entries.delay_of(entry) <= 0:
             now["oldest_age_ns"] = max(0, time.time_ns() - entry.enqueued_at)
-    now["ready_items"] = now["depth"] - now["reserved_items"] - now["scheduled_items"]
+    now["ready_items"] = now["depth"] - now["reserved_items"] - now["delayed_items"]
     now["floor_lag_items"] = now["next_seq"] - now["floor"]
     now["settled_items"] = now["acked_items"] + now["skipped_items"]
     return from_native(now)

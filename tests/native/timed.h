@@ -114,7 +114,7 @@ static inline struct mpq_stats stats(void)
 {
     struct mpq_stats result;
     mpq_stats_get(queue, &result);
-    CHECK_EQ(result.ready_items + result.reserved_items + result.scheduled_items, result.depth);
+    CHECK_EQ(result.ready_items + result.reserved_items + result.delayed_items, result.depth);
     return result;
 }
 

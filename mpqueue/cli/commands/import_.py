@@ -250,11 +250,11 @@ class _Importer:
 
     def _is_draining(self) -> bool:
         stats = self._queue.stats()
-        return stats.consumer_attached and stats.depth > stats.scheduled_items
+        return stats.consumer_attached and stats.depth > stats.delayed_items
 
     def _stall_cause(self) -> str:
         stats = self._queue.stats()
-        if stats.depth and stats.scheduled_items >= stats.depth:
+        if stats.depth and stats.delayed_items >= stats.depth:
             return "every item in the queue is delayed, so no space is freed until one is due"
         if stats.consumer_attached:
             return "the consumer has no items to remove"

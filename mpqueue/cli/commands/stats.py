@@ -79,7 +79,7 @@ def _summary(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[tuple[s
     yield "depth", f"{stats.depth:,} ({size(stats.backlog_bytes)} of {size(stats.capacity_bytes)})"
     yield "  ready", f"{stats.ready_items:,}"
     yield "  in flight", f"{stats.reserved_items:,}"
-    yield "  delayed", f"{stats.scheduled_items:,}"
+    yield "  delayed", f"{stats.delayed_items:,}"
     yield "dead letters", sampling.format_count(dead_letters)
     yield "oldest item", human_time(age) if age else "-"
     totals = f"{stats.items_enqueued:,} enqueued, {stats.items_acked:,} acked"

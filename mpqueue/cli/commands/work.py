@@ -193,7 +193,7 @@ class _Monitor(supervision.ServiceMonitor):
             self._refresh_at = now + _REFRESH_S
             stats = self._queue.stats()
             settled = summary.done + summary.dead_lettered
-            delayed = f" ({stats.scheduled_items} delayed)" if stats.scheduled_items else ""
+            delayed = f" ({stats.delayed_items} delayed)" if stats.delayed_items else ""
             self._progress.update(
                 self._task,
                 completed=settled,

@@ -42,7 +42,7 @@ _STATES = (
     ("lost or gaps", "", "--bad"),
     ("in flight", "reserved_items", "--c"),
     ("ready", "ready_items", "--a"),
-    ("delayed", "scheduled_items", "--b"),
+    ("delayed", "delayed_items", "--b"),
 )
 _CELLS = {
     "settled": "--d",
@@ -97,7 +97,7 @@ def _tiles(stats: mpqueue.Stats, dead_letters: int | None) -> Iterator[str]:
         ("depth", f"{stats.depth:,}"),
         ("ready", f"{stats.ready_items:,}"),
         ("in flight", f"{stats.reserved_items:,}"),
-        ("delayed", f"{stats.scheduled_items:,}"),
+        ("delayed", f"{stats.delayed_items:,}"),
         ("dead letters", sampling.format_count(dead_letters)),
         ("oldest item", human_time(age) if age else "-"),
         ("capacity used", f"{sizing.fraction_used(stats):.0%}"),

@@ -80,7 +80,7 @@ def _queue(change: sampling.Change, columns: int) -> Iterator[RenderableType]:
         f"depth {stats.depth:,}",
         f"ready {stats.ready_items:,}",
         f"in flight {stats.reserved_items:,}",
-        f"delayed {stats.scheduled_items:,}",
+        f"delayed {stats.delayed_items:,}",
         f"dead letters {sampling.format_count(now.dead_letters)}",
     )
     add_row(

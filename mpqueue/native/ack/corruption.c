@@ -63,7 +63,7 @@ mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *erro
                     queue->path);
 }
 
-void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation)
+void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation)
 {
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     if (mpq_load(entry->generation) == generation)
@@ -129,7 +129,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
             lost++;
             mpq_settle(consumer, first, extent, MPQ_SETTLE_LOST);
         }
-        /* Items beyond the ack window cannot be marked as settled individually, so add them
+        /* Items beyond the ack window cannot be settled individually, so add them
          * directly to the totals. */
         const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
         lost += beyond;
@@ -144,7 +144,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
     mpq_settle_commit(consumer);
     if (lost == 0)
         return MPQ_OK;
-    mpq_segment_mark_corrupt(queue, MPQ_POSITION_GEN(from));
+    mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));
     mpq_recount(consumer); /* The size of the lost items is unknown. */
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
@@ -218,8 +218,8 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
     struct mpq_frame_info info;
     uint64_t found = 0;
     if (segment != NULL)
-        found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, consumer->read_seq,
-                               true, &info);
+        found = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, limit,
+                                 consumer->read_seq, true, &info);
     if (found != 0) {
         next_seq = info.header.seq;
         const uint64_t pads = mpq_frame_pads_before(queue, segment, offset + MPQ_FRAME_ALIGN, found,

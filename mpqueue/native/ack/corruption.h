@@ -22,7 +22,7 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Marks a segment as corrupt, so that reclamation deletes its file instead of reusing it. */
-void mpq_segment_mark_corrupt(struct mpq_queue *queue, uint64_t generation);
+void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
 /* Saves a loss for the next reserve to report. The _locked variant requires consumer->mutex. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);

@@ -21,11 +21,11 @@
 #include "ack/recount.h"
 #include "ack/timer.h"
 
-static struct mpq_frame_walk walk_below_window(const struct mpq_consumer *consumer,
-                                               const struct mpq_segment *mapping)
+static struct mpq_frame_iter frames_below_window(const struct mpq_consumer *consumer,
+                                                 const struct mpq_segment *mapping)
 {
     const uint64_t end = consumer->record.window_position;
-    return (struct mpq_frame_walk){
+    return (struct mpq_frame_iter){
         .segment = mapping,
         .limit = mapping->generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
 }
@@ -58,12 +58,12 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
 static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                                uint64_t *next_seq, struct mpq_error *error)
 {
-    struct mpq_frame_walk walk = walk_below_window(consumer, segment->mapping);
+    struct mpq_frame_iter iter = frames_below_window(consumer, segment->mapping);
     mpq_status status = MPQ_OK;
-    while (status == MPQ_OK && mpq_frame_walk_next(consumer->queue, &walk)) {
-        const struct mpq_frame *header = &walk.frame.header;
+    while (status == MPQ_OK && mpq_frame_next(consumer->queue, &iter)) {
+        const struct mpq_frame *header = &iter.frame.header;
         const struct mpq_mark mark = mpq_mark_decode(header->state);
-        const uint64_t position = MPQ_POSITION(segment->generation, walk.offset);
+        const uint64_t position = MPQ_POSITION(segment->generation, iter.offset);
         if (!mark.present || header->seq < *next_seq ||
             header->seq >= consumer->record.window_start)
             continue;
@@ -75,8 +75,8 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
         if (mark.release != 0)
             mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
         struct mpq_scan_result item = {.segment = segment->mapping,
-                                       .offset = walk.offset,
-                                       .frame = walk.frame,
+                                       .offset = iter.offset,
+                                       .frame = iter.frame,
                                        .marked = true};
         status = load_item(consumer, &item, position, error);
         *next_seq = header->seq + 1;
@@ -94,14 +94,14 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
         struct mpq_segment *mapping = consumer->held.segments[i].mapping;
         if (mapping == NULL)
             continue;
-        struct mpq_frame_walk walk = walk_below_window(consumer, mapping);
-        while (mpq_frame_walk_next(queue, &walk))
+        struct mpq_frame_iter iter = frames_below_window(consumer, mapping);
+        while (mpq_frame_next(queue, &iter))
             ;
-        if (walk.corrupt_to == 0)
+        if (iter.corrupt_to == 0)
             continue;
-        mpq_quarantine(queue, mapping, walk.corrupt_from, walk.corrupt_to);
-        mpq_segment_mark_corrupt(queue, mapping->generation);
-        position = position != 0 ? position : MPQ_POSITION(mapping->generation, walk.corrupt_from);
+        mpq_quarantine(queue, mapping, iter.corrupt_from, iter.corrupt_to);
+        mpq_segment_set_corrupt(queue, mapping->generation);
+        position = position != 0 ? position : MPQ_POSITION(mapping->generation, iter.corrupt_from);
     }
     if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
         mpq_counter_add(queue->control->lost_segments, 1);

@@ -26,15 +26,15 @@ static void recount(struct mpq_consumer *consumer, bool bytes_only)
     for (uint64_t generation = mpq_max64(first, mpq_load(queue->control->oldest_generation));
          generation <= last; generation++) {
         struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
-        struct mpq_frame_walk walk = {
+        struct mpq_frame_iter iter = {
             .segment = segment,
             .next = generation == first ? MPQ_POSITION_OFF(record->window_position) : 0,
             .limit = generation == last ? MPQ_POSITION_OFF(tail.position) : UINT64_MAX};
-        while (segment != NULL && mpq_frame_walk_next(queue, &walk)) {
-            const uint64_t seq = walk.frame.header.seq;
+        while (segment != NULL && mpq_frame_next(queue, &iter)) {
+            const uint64_t seq = iter.frame.header.seq;
             if (seq >= record->window_start && !mpq_is_acked(queue, seq)) {
                 items++;
-                bytes += walk.frame.extent;
+                bytes += iter.frame.extent;
             }
         }
         mpq_segment_release(segment);

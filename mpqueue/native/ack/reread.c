@@ -103,7 +103,7 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     const uint64_t offset = MPQ_POSITION_OFF(entry->position), extent = entry->extent;
     mpq_settle(consumer, entry->seq, extent, MPQ_SETTLE_LOST);
     mpq_settle_commit(consumer);
-    mpq_segment_mark_corrupt(consumer->queue, generation);
+    mpq_segment_set_corrupt(consumer->queue, generation);
     return mpq_report_corruption(consumer, generation, offset, 1, extent, error);
 }
 

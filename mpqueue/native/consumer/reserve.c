@@ -117,7 +117,7 @@ mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error
                : status;
 }
 
-/* Like next_candidate(), but applies max_attempts. An item that has reached the limit is scheduled
+/* Like next_candidate(), but applies max_attempts. An item that has reached the limit is queued
  * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
  * MPQ_AGAIN if the caller should perform those moves before it continues. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,

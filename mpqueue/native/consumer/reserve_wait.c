@@ -121,7 +121,7 @@ static bool resolve_head(struct mpq_consumer *consumer)
         mpq_store(queue->control->blocked_on_claim, claimant);
         return false;
     }
-    (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
+    (void)mpq_claim_to_gap(queue, segment, offset, &info);
     return true;
 }
 

@@ -46,7 +46,7 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
 {
     const uint64_t seq = out->frame.header.seq;
     if ((out->frame.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
-        (void)mpq_mark_claim_as_gap(consumer->queue, out->segment, out->offset, &out->frame);
+        (void)mpq_claim_to_gap(consumer->queue, out->segment, out->offset, &out->frame);
     bool already_settled = mpq_is_acked(consumer->queue, seq);
     (void)mpq_window_append(consumer, out, MPQ_ENTRY_SETTLED);
     if (!already_settled) {
@@ -144,7 +144,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
         }
         /* If the frame cannot be turned into a gap, it was published in the meantime, so read it
          * again. */
-        if (!mpq_mark_claim_as_gap(queue, out->segment, out->offset, &out->frame))
+        if (!mpq_claim_to_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
         return settle_gap(consumer, out);
     }

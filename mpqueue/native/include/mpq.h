@@ -583,7 +583,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t settled_items, settled_bytes;
     uint64_t depth; /* enqueued - settled */
     uint64_t backlog_bytes;
-    uint64_t ready_items, reserved_items, reserved_bytes, scheduled_items;
+    uint64_t ready_items, reserved_items, reserved_bytes, delayed_items;
     uint64_t unsynced_items, unsynced_bytes;
     uint64_t floor; /* the lowest seq that is not settled */
     uint64_t next_seq, read_seq, epoch;

@@ -93,7 +93,7 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
     struct mpq_frame_info info;
     if (mpq_frame_read(queue, segment, offset, 0, &info) == MPQ_FRAME_VALID &&
         info.header.state == state)
-        (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
+        (void)mpq_claim_to_gap(queue, segment, offset, &info);
     return true;
 }
 
@@ -113,8 +113,8 @@ static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, u
         if (result == MPQ_FRAME_END)
             break;
         if (result == MPQ_FRAME_CORRUPT) {
-            uint64_t next = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, limit, min_seq,
-                                           true, &info);
+            uint64_t next = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, limit,
+                                             min_seq, true, &info);
             if (next == 0)
                 break;
             offset = next;

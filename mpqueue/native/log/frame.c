@@ -15,7 +15,7 @@
 #include "log/mark.h"
 #include "log/segment.h"
 
-#define WALK_READ_AHEAD (1024u * 1024u)
+#define ITER_READ_AHEAD (1024u * 1024u)
 
 unsigned mpq_state_decode(uint64_t state)
 {
@@ -123,9 +123,9 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
            mpq_body_is_valid(queue, segment, offset, &info->header);
 }
 
-uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                        uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_frame_info *info)
+uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                          uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
+                          struct mpq_frame_info *info)
 {
     const uint64_t before = limit - mpq_min64(limit, MPQ_FRAME_HEADER - 1);
     while ((offset = mpq_frame_next_candidate(segment, offset, before, min_seq)) != 0 &&
@@ -134,32 +134,32 @@ uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment 
     return offset;
 }
 
-bool mpq_frame_walk_next(const struct mpq_queue *queue, struct mpq_frame_walk *walk)
+bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)
 {
-    const uint64_t limit = mpq_min64(walk->limit, walk->segment->bytes);
-    walk->next = mpq_max64(walk->next, MPQ_SEGMENT_FIRST);
-    while (walk->next + MPQ_FRAME_HEADER <= limit) {
-        const uint64_t min_seq = walk->offset != 0 ? walk->frame.header.seq + 1 : 0;
+    const uint64_t limit = mpq_min64(iter->limit, iter->segment->bytes);
+    iter->next = mpq_max64(iter->next, MPQ_SEGMENT_FIRST);
+    while (iter->next + MPQ_FRAME_HEADER <= limit) {
+        const uint64_t min_seq = iter->offset != 0 ? iter->frame.header.seq + 1 : 0;
         struct mpq_frame_info info;
-        uint64_t offset = walk->next;
+        uint64_t offset = iter->next;
         /* Do not prefetch for the first frame, which is all that many callers need. */
-        if (walk->offset != 0 && offset >= walk->prefetched) {
-            walk->prefetched = mpq_min64(offset + WALK_READ_AHEAD, limit);
-            mpq_segment_prefetch(walk->segment, offset & ~(uint64_t)(MPQ_PAGE - 1),
-                                 walk->prefetched);
+        if (iter->offset != 0 && offset >= iter->prefetched) {
+            iter->prefetched = mpq_min64(offset + ITER_READ_AHEAD, limit);
+            mpq_segment_prefetch(iter->segment, offset & ~(uint64_t)(MPQ_PAGE - 1),
+                                 iter->prefetched);
         }
-        if (mpq_frame_read(queue, walk->segment, offset, min_seq, &info) != MPQ_FRAME_VALID) {
-            offset = mpq_frame_scan(queue, walk->segment, offset + MPQ_FRAME_ALIGN, limit, min_seq,
-                                    true, &info);
-            walk->corrupt_from = walk->corrupt_from != 0 ? walk->corrupt_from : walk->next;
-            walk->corrupt_to = offset != 0 ? offset : limit;
+        if (mpq_frame_read(queue, iter->segment, offset, min_seq, &info) != MPQ_FRAME_VALID) {
+            offset = mpq_frame_search(queue, iter->segment, offset + MPQ_FRAME_ALIGN, limit,
+                                      min_seq, true, &info);
+            iter->corrupt_from = iter->corrupt_from != 0 ? iter->corrupt_from : iter->next;
+            iter->corrupt_to = offset != 0 ? offset : limit;
             if (offset == 0)
                 break;
         }
-        walk->next = offset + info.extent;
+        iter->next = offset + info.extent;
         if (info.code != MPQ_PAD) {
-            walk->offset = offset;
-            walk->frame = info;
+            iter->offset = offset;
+            iter->frame = info;
             return true;
         }
     }
@@ -240,8 +240,8 @@ uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
     return due;
 }
 
-bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                           const struct mpq_frame_info *first)
+bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                      const struct mpq_frame_info *first)
 {
     /* Check the state again, because the producer may have published the frame after the caller
      * read it and before the producer died. The first frame of a batch is published last, so if

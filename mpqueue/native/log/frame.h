@@ -86,14 +86,14 @@ bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *
 
 /* Searches from `offset` to `limit` for a frame with seq >= min_seq that is an intact item, a
  * gap or, if `live` is set, a claim. Returns its offset, or 0 if there is none. */
-uint64_t mpq_frame_scan(const struct mpq_queue *queue, const struct mpq_segment *segment,
-                        uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
-                        struct mpq_frame_info *info);
+uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
+                          uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
+                          struct mpq_frame_info *info);
 
-/* A pass over the frames of one segment. Set the first three fields and zero the others. */
-struct mpq_frame_walk {
+/* An iterator over the frames of one segment. Set the first three fields and zero the others. */
+struct mpq_frame_iter {
     const struct mpq_segment *segment;
-    uint64_t next, limit; /* offsets of the next frame and of the end of the pass */
+    uint64_t next, limit; /* offsets of the next frame and of the end of the range */
     uint64_t offset; /* where `frame` is stored */
     struct mpq_frame_info frame;
     uint64_t prefetched; /* offset up to which pages were requested from the disk */
@@ -101,11 +101,11 @@ struct mpq_frame_walk {
 };
 
 /* Advances to the next frame, skipping padding and corrupt data. Returns false at the end. */
-bool mpq_frame_walk_next(const struct mpq_queue *queue, struct mpq_frame_walk *walk);
+bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter);
 
-/* The two steps of mpq_frame_scan. mpq_frame_next_candidate is a cheap filter that returns the next
- * offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate verifies
- * the frame at such an offset. */
+/* The two steps of mpq_frame_search. mpq_frame_next_candidate is a cheap filter that returns the
+ * next offset below `before` with a plausible sequence number, or 0. mpq_frame_check_candidate
+ * verifies the frame at such an offset. */
 uint64_t mpq_frame_next_candidate(const struct mpq_segment *segment, uint64_t offset,
                                   uint64_t before, uint64_t min_seq);
 bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_segment *segment,
@@ -152,7 +152,7 @@ static MPQ_INLINE void mpq_frame_header_write(const struct mpq_queue *queue,
 
 /* Turns a dead producer's frame and the rest of its batch into gaps, from last to first. Returns
  * false and changes nothing if the producer published them before it died. */
-bool mpq_mark_claim_as_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                           const struct mpq_frame_info *info);
+bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                      const struct mpq_frame_info *info);
 
 #endif

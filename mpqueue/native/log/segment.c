@@ -226,7 +226,7 @@ static void limit_resident(struct mpq_queue *queue, const struct mpq_segment *in
     }
 }
 
-static struct mpq_segment *mark_used(struct mpq_queue *queue, struct mpq_segment *segment)
+static struct mpq_segment *touch(struct mpq_queue *queue, struct mpq_segment *segment)
 {
     const bool was_resident = segment->used_at != 0;
     segment->used_at = ++queue->map_clock;
@@ -333,7 +333,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     MPQ_ASSERT_HEADER_UNLOCKED(queue);
     struct mpq_segment *segment = mpq_segment_mapped(queue, generation);
     if (segment != NULL)
-        return mark_used(queue, segment);
+        return touch(queue, segment);
     mpq_io *io = queue->io;
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
@@ -366,7 +366,7 @@ struct mpq_segment *mpq_segment_map(struct mpq_queue *queue, uint64_t generation
     if (queue->maps[generation % MPQ_MAX_MAPPINGS] != NULL)
         evict_slot(queue, generation % MPQ_MAX_MAPPINGS);
     queue->maps[generation % MPQ_MAX_MAPPINGS] = segment;
-    return mark_used(queue, segment);
+    return touch(queue, segment);
 }
 
 struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t generation,
@@ -563,21 +563,22 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
  * sequence numbers of its items. Call this only after the segment file exists, so that recovery can
  * conclude that a missing file was deleted. */
-static mpq_status raise_marks(struct mpq_queue *queue, uint64_t generation,
-                              const struct mpq_call *call, struct mpq_error *error)
+static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
+                                         const struct mpq_call *call, struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     const uint64_t ahead = 4 * (queue->segment_size / MPQ_FRAME_ALIGN / 2) + MPQ_BATCH_MAX;
-    uint64_t seq = 0, mark = 0;
+    uint64_t seq_bound = 0, generation_bound = 0;
     struct mpq_tail_snapshot tail;
     if (!mpq_tail_read_verified(control, &tail))
         return mpq_fail_overwritten(queue, error);
     if (tail.next_seq + ahead > mpq_load(control->seq_mark))
-        seq = tail.next_seq + ahead + MPQ_SEQ_BLOCK;
+        seq_bound = tail.next_seq + ahead + MPQ_SEQ_BLOCK;
     if (generation >= mpq_load(control->generation_mark))
-        mark = generation + MPQ_GENERATION_BLOCK;
-    return seq == 0 && mark == 0 ? MPQ_OK
-                                 : mpq_raise_high_water_marks(queue, seq, mark, call, error);
+        generation_bound = generation + MPQ_GENERATION_BLOCK;
+    return seq_bound == 0 && generation_bound == 0
+               ? MPQ_OK
+               : mpq_raise_high_water_marks(queue, seq_bound, generation_bound, call, error);
 }
 
 static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
@@ -604,7 +605,7 @@ static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t b
     io->close(io, fd);
     (void)io->unlink(io, mpq_dir_fd(queue), name);
     if (status == MPQ_OK && installed_bytes != 0)
-        status = raise_marks(queue, generation, call, error);
+        status = raise_high_water_marks(queue, generation, call, error);
     if (status != MPQ_OK || installed_bytes == 0)
         return status;
     atomic_fetch_add_explicit(reused ? &control->segments_reused : &control->segments_made, 1,

@@ -388,7 +388,7 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
         /* Turn the dead producer's claim into gaps before putting the same key again. Otherwise
          * recovery could accept both frames, which would duplicate the item. */
         if (*dead)
-            (void)mpq_mark_claim_as_gap(queue, segment, offset, &info);
+            (void)mpq_claim_to_gap(queue, segment, offset, &info);
     }
     mpq_segment_release(segment);
     return claimant;

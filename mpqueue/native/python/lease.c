@@ -1,6 +1,6 @@
 /* lease.c - Item.extend_lease(). A lease limits how long an item can stay in flight.
  *
- * I1. An item whose reservation has ended is marked as settled, so `with item:` does not ack it. */
+ * I1. An item whose reservation has ended counts as settled, so `with item:` does not ack it. */
 #include "python/module.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds)

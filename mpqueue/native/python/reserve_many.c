@@ -12,7 +12,7 @@ struct collector {
     PyObject *list; /* the Items collected so far, or NULL if there are none */
     struct reserved_object *batch; /* if not NULL, receives the items instead of `list` */
     uint64_t wanted, got;
-    uint64_t prefetched; /* number of items that collector_set_prefetched() has marked */
+    uint64_t prefetched; /* number of items that collector_set_prefetched() has flagged */
     uint64_t bytes, bytes_max; /* a bytes_max of 0 means no limit */
 };
 
@@ -132,9 +132,9 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     }
 }
 
-/* Marks or unmarks the collected items as prefetched, which means that the application has not
- * received them yet. The mark prevents ack_up_to() in another thread from acking them while this
- * call waits for more items. */
+/* Sets or clears the `prefetched` flag of the collected items. It means that the application has
+ * not received them yet. The flag prevents ack_up_to() in another thread from acking them while
+ * this call waits for more items. */
 static void collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)
 {

@@ -33,7 +33,7 @@ static const struct field stats_fields[] = {
     STAT(ready_items),
     STAT(reserved_items),
     STAT(reserved_bytes),
-    STAT(scheduled_items),
+    STAT(delayed_items),
     STAT(unsynced_items),
     STAT(unsynced_bytes),
     STAT(floor),

@@ -63,19 +63,19 @@ static uint64_t next_generation(const struct pass *pass, uint64_t generation)
 /* Calls `visit` for the unsettled frames from `position` up to `end`, until it returns false.
  * Returns the position at which the pass stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
-                             bool (*visit)(struct pass *pass, const struct mpq_frame_walk *walk))
+                             bool (*visit)(struct pass *pass, const struct mpq_frame_iter *iter))
 {
     /* The limit on segments keeps a corrupt position from making this loop run almost forever. */
     for (uint32_t segments = 0; position < end && segments < MPQ_RING; segments++) {
         const uint64_t generation = next_generation(pass, MPQ_POSITION_GEN(position));
         position = mpq_max64(position, MPQ_POSITION(generation, 0));
-        struct mpq_frame_walk walk = {
+        struct mpq_frame_iter iter = {
             .segment = position < end ? mpq_segment_map(pass->queue, generation, NULL) : NULL,
             .next = MPQ_POSITION_OFF(position),
             .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
-        while (walk.segment != NULL && mpq_frame_walk_next(pass->queue, &walk))
-            if (is_unsettled(pass, &walk.frame) && !visit(pass, &walk))
-                return MPQ_POSITION(generation, walk.offset);
+        while (iter.segment != NULL && mpq_frame_next(pass->queue, &iter))
+            if (is_unsettled(pass, &iter.frame) && !visit(pass, &iter))
+                return MPQ_POSITION(generation, iter.offset);
         position = mpq_min64(MPQ_POSITION(generation + 1, 0), end);
     }
     return position;
@@ -87,12 +87,12 @@ static bool is_being_delayed(const struct mpq_frame_info *frame)
     return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;
 }
 
-static bool add_if_delayed(struct pass *pass, const struct mpq_frame_walk *walk)
+static bool add_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
 {
     struct mpq_delay_index *index = pass->index;
-    if (is_being_delayed(&walk->frame))
-        return mpq_member_is_dead(pass->queue, MPQ_STATE_INC(walk->frame.header.state));
-    const uint64_t due = mpq_frame_due(walk->segment, walk->offset, &walk->frame.header);
+    if (is_being_delayed(&iter->frame))
+        return mpq_member_is_dead(pass->queue, MPQ_STATE_INC(iter->frame.header.state));
+    const uint64_t due = mpq_frame_due(iter->segment, iter->offset, &iter->frame.header);
     if (due <= pass->now)
         return true;
     struct delayed_frame *frames = mpq_array_reserve(pass->queue->io, index->frames, sizeof *frames,
@@ -101,19 +101,19 @@ static bool add_if_delayed(struct pass *pass, const struct mpq_frame_walk *walk)
         return false;
     index->frames = frames;
     frames[index->count++] =
-        (struct delayed_frame){MPQ_POSITION(walk->segment->generation, walk->offset), due};
+        (struct delayed_frame){MPQ_POSITION(iter->segment->generation, iter->offset), due};
     index->next_due = mpq_min64(index->next_due, due);
     return true;
 }
 
-static bool skip_if_delayed(struct pass *pass, const struct mpq_frame_walk *walk)
+static bool skip_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter)
 {
-    if (is_being_delayed(&walk->frame))
+    if (is_being_delayed(&iter->frame))
         return false;
-    const uint64_t due = mpq_frame_due(walk->segment, walk->offset, &walk->frame.header);
+    const uint64_t due = mpq_frame_due(iter->segment, iter->offset, &iter->frame.header);
     if (due > pass->now)
         return true;
-    pass->ready_since = due != 0 ? due : walk->frame.header.enqueued_at;
+    pass->ready_since = due != 0 ? due : iter->frame.header.enqueued_at;
     return false;
 }
 
@@ -176,12 +176,11 @@ static void check_scanned(struct pass *pass, uint64_t read_position)
         (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
         return;
     }
-    struct mpq_frame_walk walk = {
+    struct mpq_frame_iter iter = {
         .segment = mpq_segment_map(pass->queue, MPQ_POSITION_GEN(position), NULL),
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
-    if (walk.segment != NULL && mpq_frame_walk_next(pass->queue, &walk) &&
-        skip_if_delayed(pass, &walk))
+    if (iter.segment != NULL && mpq_frame_next(pass->queue, &iter) && skip_if_delayed(pass, &iter))
         pass->ready_since = pass->now; /* The due time in a mark is rounded up. */
 }
 

@@ -182,11 +182,11 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     const uint64_t holder = add_consumer(queue, &consumer, stats);
     if (stats->depth != 0) {
         const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
-        stats->scheduled_items = mpq_min64(stats->depth, delays.delayed);
+        stats->delayed_items = mpq_min64(stats->depth, delays.delayed);
         if (delays.ready_since != 0)
             stats->oldest_age_ns = difference(queue->io->wall_ns(queue->io), delays.ready_since);
     }
-    stats->ready_items = difference(stats->depth, stats->reserved_items + stats->scheduled_items);
+    stats->ready_items = difference(stats->depth, stats->reserved_items + stats->delayed_items);
     /* Count only unsettled items as unsynced, by limiting the count to the depth. The result is
      * exact if items are acked in order. */
     stats->unsynced_items =

@@ -116,8 +116,8 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
         struct mpq_frame_info info;
         enum mpq_frame_result result = mpq_frame_read(queue, segment, offset, min_seq, &info);
         if (result == MPQ_FRAME_CORRUPT) {
-            offset = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, min_seq,
-                                    false, &info);
+            offset = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, min_seq,
+                                      false, &info);
             result = offset == 0 ? MPQ_FRAME_END : MPQ_FRAME_VALID;
         }
         if (result == MPQ_FRAME_END)

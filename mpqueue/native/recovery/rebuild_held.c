@@ -22,26 +22,26 @@ static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment,
         mpq_quarantine(r->queue, segment, from, to);
 }
 
-static struct mpq_frame_walk walk_below_window(const struct mpq_rebuild_state *r,
-                                               const struct mpq_segment *segment)
+static struct mpq_frame_iter frames_below_window(const struct mpq_rebuild_state *r,
+                                                 const struct mpq_segment *segment)
 {
     const bool last = segment->generation == MPQ_POSITION_GEN(r->window_position);
-    return (struct mpq_frame_walk){
+    return (struct mpq_frame_iter){
         .segment = segment, .limit = last ? MPQ_POSITION_OFF(r->window_position) : UINT64_MAX};
 }
 
 /* Quarantines a held item with a corrupt body and settles its mark. The item then counts as
  * missing. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
-                          const struct mpq_frame_walk *walk, struct mpq_error *error)
+                          const struct mpq_frame_iter *iter, struct mpq_error *error)
 {
     mpq_io *io = r->queue->io;
-    quarantine(r, segment, walk->offset, walk->next);
-    r->lost_bytes += walk->frame.extent;
+    quarantine(r, segment, iter->offset, iter->next);
+    r->lost_bytes += iter->frame.extent;
     if (r->options->dry_run)
         return MPQ_OK;
-    mpq_store(*mpq_frame_state((void *)(segment->base + walk->offset)), mpq_mark_settled(0));
-    return io->msync(io, segment->base, walk->next) == 0
+    mpq_store(*mpq_frame_state((void *)(segment->base + iter->offset)), mpq_mark_settled(0));
+    return io->msync(io, segment->base, iter->next) == 0
                ? MPQ_OK
                : mpq_fail_errno(error, "%s: cannot flush segment %llu", r->queue->path,
                                 (unsigned long long)segment->generation);
@@ -52,31 +52,31 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
 {
     const uint64_t releases =
         r->valid != 0 || r->bounds.window_start != 0 ? r->releases : UINT64_MAX;
-    struct mpq_frame_walk walk = walk_below_window(r, segment);
+    struct mpq_frame_iter iter = frames_below_window(r, segment);
     bool needed = false;
     mpq_status status = MPQ_OK;
-    while (status == MPQ_OK && mpq_frame_walk_next(r->queue, &walk)) {
-        const struct mpq_frame *header = &walk.frame.header;
+    while (status == MPQ_OK && mpq_frame_next(r->queue, &iter)) {
+        const struct mpq_frame *header = &iter.frame.header;
         if (releases == UINT64_MAX) {
             r->releases = mpq_max64(r->releases, mpq_mark_decode(header->state).release);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
         if (!mpq_mark_is_held(header->state, releases))
             continue;
-        if (r->options->repair && !mpq_body_is_valid(r->queue, segment, walk.offset, header)) {
-            status = discard(r, segment, &walk, error);
+        if (r->options->repair && !mpq_body_is_valid(r->queue, segment, iter.offset, header)) {
+            status = discard(r, segment, &iter, error);
             continue;
         }
         needed = true;
         if (r->held_items++ == 0)
             r->first_held = header->seq;
-        r->unsettled_bytes += walk.frame.extent;
-        r->delayed_end = MPQ_POSITION(segment->generation, walk.next);
+        r->unsettled_bytes += iter.frame.extent;
+        r->delayed_end = MPQ_POSITION(segment->generation, iter.next);
     }
     /* A failed flush can leave marks unwritten in clean pages. The next consumer syncs them. */
     if (needed && r->options->poisoned && !r->options->dry_run)
         mpq_redirty(segment, 0, segment->bytes);
-    if (status == MPQ_OK && (needed || walk.corrupt_to != 0) &&
+    if (status == MPQ_OK && (needed || iter.corrupt_to != 0) &&
         !mpq_generations_add(&r->held, segment->generation))
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
     return status;
@@ -89,11 +89,11 @@ static void quarantine_corrupt(struct mpq_rebuild_state *r)
         struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
         if (segment == NULL)
             continue;
-        struct mpq_frame_walk walk = walk_below_window(r, segment);
-        while (mpq_frame_walk_next(r->queue, &walk))
+        struct mpq_frame_iter iter = frames_below_window(r, segment);
+        while (mpq_frame_next(r->queue, &iter))
             ;
-        if (walk.corrupt_to != 0)
-            quarantine(r, segment, walk.corrupt_from, walk.corrupt_to);
+        if (iter.corrupt_to != 0)
+            quarantine(r, segment, iter.corrupt_from, iter.corrupt_to);
     }
 }
 

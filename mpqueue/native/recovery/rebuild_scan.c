@@ -265,8 +265,8 @@ static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segmen
                                   uint64_t offset, const struct mpq_frame_info *outer)
 {
     struct mpq_frame_info info;
-    return mpq_frame_scan(r->queue, segment, offset + MPQ_FRAME_ALIGN, offset + outer->extent,
-                          r->next, false, &info);
+    return mpq_frame_search(r->queue, segment, offset + MPQ_FRAME_ALIGN, offset + outer->extent,
+                            r->next, false, &info);
 }
 
 #define READ_AHEAD (1024u * 1024u)
@@ -328,8 +328,8 @@ static void scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segmen
         uint64_t found = 0;
         bool verified = false;
         if (result == MPQ_FRAME_CORRUPT) {
-            found = mpq_frame_scan(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, r->next,
-                                   false, &info);
+            found = mpq_frame_search(queue, segment, offset + MPQ_FRAME_ALIGN, UINT64_MAX, r->next,
+                                     false, &info);
         } else if (info.code != MPQ_GAP && !is_trusted(r, segment->generation, offset)) {
             verified = mpq_body_is_valid(queue, segment, offset, &info.header);
             found = verified ? 0 : find_nested_frame(r, segment, offset, &info);
@@ -668,7 +668,7 @@ static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, u
          (is_guaranteed(r, segment->generation, offset) && info->code != MPQ_CLAIMED) ||
          mpq_body_is_valid(r->queue, segment, offset, &info->header)))
         return true;
-    return mpq_frame_scan(r->queue, segment, offset, UINT64_MAX, r->next, false, info) != 0;
+    return mpq_frame_search(r->queue, segment, offset, UINT64_MAX, r->next, false, info) != 0;
 }
 
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,

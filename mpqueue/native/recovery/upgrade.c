@@ -12,21 +12,21 @@
 #include "ack/attempts.h"
 #include "recovery/rebuild.h"
 
-/* Marks the listed items of one segment. Returns false once the walk has left the ack window. */
+/* Marks the listed items of one segment. Returns false once it has passed the ack window. */
 static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
-    struct mpq_frame_walk walk = {.segment = segment, .limit = UINT64_MAX};
-    while (mpq_frame_walk_next(r->queue, &walk)) {
-        const uint64_t seq = walk.frame.header.seq;
+    struct mpq_frame_iter iter = {.segment = segment, .limit = UINT64_MAX};
+    while (mpq_frame_next(r->queue, &iter)) {
+        const uint64_t seq = iter.frame.header.seq;
         if (seq >= r->window_start + r->queue->initial_options.window_items)
             return false;
         const uint16_t listed = (uint16_t)mpq_attempts_word(r->queue, seq);
-        if (listed == 0 || MPQ_STATE_CODE(walk.frame.header.state) != MPQ_READY)
+        if (listed == 0 || MPQ_STATE_CODE(iter.frame.header.state) != MPQ_READY)
             continue;
         const struct mpq_scan_result item = {
-            .segment = segment, .offset = walk.offset, .frame = walk.frame};
+            .segment = segment, .offset = iter.offset, .frame = iter.frame};
         const uint64_t total = (uint64_t)listed + mpq_attempts_inherited(&item);
-        mpq_store(*mpq_frame_state((void *)(segment->base + walk.offset)),
+        mpq_store(*mpq_frame_state((void *)(segment->base + iter.offset)),
                   mpq_mark_held((uint16_t)mpq_min64(total, UINT16_MAX), true, 0));
     }
     return true;

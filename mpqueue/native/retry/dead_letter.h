@@ -20,8 +20,8 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
-/* Moves the scheduled items to the dead-letter queue. Returns true if any item was moved or was
- * recorded as lost. The caller holds no lock. */
+/* Moves the items that have used up their attempts to the dead-letter queue. Returns true if any
+ * item was moved or was recorded as lost. The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);

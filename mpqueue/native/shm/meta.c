@@ -279,25 +279,26 @@ mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
 
 /* ---- high-water marks */
 
-struct marks {
+struct bounds {
     uint64_t seq, generation;
 };
 
-static void set_marks(struct mpq_meta_slot *meta, void *arg)
+static void raise_bounds(struct mpq_meta_slot *meta, void *arg)
 {
-    struct marks *marks = arg;
-    marks->seq = meta->seq_mark = mpq_max64(meta->seq_mark, marks->seq);
-    marks->generation = meta->generation_mark = mpq_max64(meta->generation_mark, marks->generation);
+    struct bounds *bounds = arg;
+    bounds->seq = meta->seq_mark = mpq_max64(meta->seq_mark, bounds->seq);
+    bounds->generation = meta->generation_mark =
+        mpq_max64(meta->generation_mark, bounds->generation);
 }
 
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
                                       const struct mpq_call *call, struct mpq_error *error)
 {
-    struct marks marks = {seq, generation};
-    mpq_status status = mpq_meta_update(queue, set_marks, &marks, call, error);
+    struct bounds bounds = {seq, generation};
+    mpq_status status = mpq_meta_update(queue, raise_bounds, &bounds, call, error);
     if (status == MPQ_OK) {
-        mpq_atomic_max(&queue->control->seq_mark, marks.seq);
-        mpq_atomic_max(&queue->control->generation_mark, marks.generation);
+        mpq_atomic_max(&queue->control->seq_mark, bounds.seq);
+        mpq_atomic_max(&queue->control->generation_mark, bounds.generation);
     }
     return status;
 }

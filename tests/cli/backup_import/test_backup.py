@@ -122,7 +122,7 @@ def test_backup_preserves_everything_except_the_queue_uuid(spool: Path, tmp_path
         with mpqueue.Queue(copy) as other:
             assert other.options == queue.options
             assert other.uuid != queue.uuid
-            assert other.stats().scheduled_items == 1
+            assert other.stats().delayed_items == 1
             assert [letter.reason for letter in other.dead] == ["broken"]
             assert other.put(b"", key="key 50") == 51, "an acked key must still deduplicate"
             new = {other.put(b"there"), other.put(b"there")}

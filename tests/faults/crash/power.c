@@ -516,8 +516,8 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
         dead + last.gap_items - first.gap_items + last.lost_items - first.lost_items;
     if (first.depth != ready + delayed + others)
         fail(run, state, "the depth was wrong", first.depth, ready + delayed + others);
-    if (first.scheduled_items < delayed || first.scheduled_items > delayed + dead)
-        fail(run, state, "the number of delayed items was wrong", first.scheduled_items, delayed);
+    if (first.delayed_items < delayed || first.delayed_items > delayed + dead)
+        fail(run, state, "the number of delayed items was wrong", first.delayed_items, delayed);
     if (last.backlog_bytes != 0 || last.lost_segments != 0)
         fail(run, state, "wrong backlog_bytes or lost_segments after the drain", last.backlog_bytes,
              last.lost_segments);

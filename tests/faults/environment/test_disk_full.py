@@ -184,7 +184,7 @@ for boot in range(2):
         acked += len(seqs)
         c.checkpoint()
         s = q.stats()
-        assert (s.floor, s.scheduled_items, s.lost_items) == (slow.seq, boot + 1, 0), s
+        assert (s.floor, s.delayed_items, s.lost_items) == (slow.seq, boot + 1, 0), s
         assert len(q) == 2 * WINDOW + 2000 - acked and not s.poisoned
 """,
         disk / "spool",
@@ -415,7 +415,7 @@ def test_a_few_delayed_items_do_not_fill_the_disk(disk: Path) -> None:
                 c.reserve().ack()
             c.checkpoint()
             assert c.reserve(timeout=0) is None
-        assert q.stats().scheduled_items == 30
+        assert q.stats().delayed_items == 30
     mpqueue.destroy(disk / "q")
 
 

@@ -116,7 +116,7 @@ def test_the_guide_under_gunicorn_with_preload(site: Site) -> None:
         pool.terminate()
         assert pool.wait() == 128 + signal.SIGTERM
     with site.queue("mail") as q:
-        assert (len(q), q.stats().scheduled_items) == (2, 2)
+        assert (len(q), q.stats().delayed_items) == (2, 2)
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])

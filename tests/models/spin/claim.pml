@@ -10,7 +10,7 @@
  * Write bodies, publish last to first     producer/claim.c: mpq_claim_publish
  * Read the tail without the lock          shm/control.c: mpq_tail_read
  * Scan and settle frames                  consumer/scan.c
- * Turn an abandoned claim into a gap      log/frame.c: mpq_mark_claim_as_gap
+ * Turn an abandoned claim into a gap      log/frame.c: mpq_claim_to_gap
  *
  * One producer puts a batch of two items and another puts a single item. Either may restart after
  * a kill. Positions equal sequence numbers in this model, so a difference indicates a torn read.

@@ -249,7 +249,7 @@ class TwoProcesses(Machine):
         expected = self.model.stats()
         assert found == expected
         assert len(self.q) == expected["depth"]
-        assert (self.q.qsize(), stats.scheduled_items) == (expected["ready_items"], 0)
+        assert (self.q.qsize(), stats.delayed_items) == (expected["ready_items"], 0)
         assert stats.floor <= min(self.model.unsettled(), default=self.model.next_seq)
 
     def teardown(self) -> None:

@@ -146,7 +146,7 @@ class RetryMachine(RuleBasedStateMachine):
         expected = [len(self.states(state)) for state in (READY, IN_FLIGHT, DELAYED)]
         for handle in (self.q, self.observer):
             now = handle.stats()
-            assert [now.ready_items, now.reserved_items, now.scheduled_items] == expected
+            assert [now.ready_items, now.reserved_items, now.delayed_items] == expected
 
     def with_space(self, call: Callable[[], object]) -> bool:
         """Make a call that needs space. Return False if the queue has a reason to be full."""

@@ -39,7 +39,7 @@ static void check_counts(void)
     const struct mpq_stats now = stats();
     CHECK_EQ(now.depth, put_count - done_count);
     CHECK_EQ(now.reserved_items, in_flight);
-    CHECK(now.ready_items >= ready && now.scheduled_items >= delayed);
+    CHECK(now.ready_items >= ready && now.delayed_items >= delayed);
     CHECK_EQ(now.lost_items + now.gap_items, 0);
 }
 

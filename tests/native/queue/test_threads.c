@@ -185,7 +185,7 @@ static void *watch(void *queue)
     while (!drained) {
         struct mpq_stats stats;
         mpq_stats_get(queue, &stats);
-        CHECK(stats.scheduled_items <= stats.depth && stats.lost_items == 0);
+        CHECK(stats.delayed_items <= stats.depth && stats.lost_items == 0);
         usleep(200);
     }
     return NULL;

@@ -38,7 +38,7 @@ static void fill(uint32_t max_segments, uint32_t nth)
     CHECK(!put_with_help(id, 0));
     CHECK_EQ(stats().moved_items, moved);
     rebuild();
-    CHECK_EQ(stats().scheduled_items, delayed);
+    CHECK_EQ(stats().delayed_items, delayed);
     CHECK_EMPTY();
     monotonic += 2 * DUE_UNIT;
     for (uint32_t index = 0; index < delayed; index++) { /* The order of the puts is kept. */
@@ -71,7 +71,7 @@ static void compaction_works_in_a_full_queue(void)
             ack(take(id));
     for (uint32_t id = 0; id < PER_SEGMENT; id++)
         CHECK(put_with_help(id, DELAY));
-    CHECK_EQ(stats().scheduled_items, (count + 7) / 8 + PER_SEGMENT);
+    CHECK_EQ(stats().delayed_items, (count + 7) / 8 + PER_SEGMENT);
     end();
 }
 

@@ -30,12 +30,12 @@ static void a_delayed_item_is_skipped_until_due_and_then_delivered_in_order(void
     PUT(1, 8, 10 * SECOND);
     PUT(2, 8, 0);
     PUT(3, 8, 0);
-    CHECK_EQ(stats().scheduled_items, 1);
+    CHECK_EQ(stats().delayed_items, 1);
     ack(take(2));
     CHECK_EQ(next_delay(), 0);
     monotonic += 10 * SECOND;
     ack(take(1));
-    CHECK_EQ(stats().scheduled_items, 0);
+    CHECK_EQ(stats().delayed_items, 0);
     ack(take(3));
     CHECK_EQ(mpq_depth(queue), 0);
     end();
@@ -56,7 +56,7 @@ static void a_due_time_survives_a_restart_and_a_rebuild(void)
         delay_one_item(by_nack);
         CHECK_EMPTY();
         close_consumer(consumer);
-        CHECK_EQ(stats().scheduled_items, 1);
+        CHECK_EQ(stats().delayed_items, 1);
         consumer = open_consumer(queue);
         monotonic += 60 * SECOND;
         restart_consumer();
@@ -93,7 +93,7 @@ static void clock_changes_do_not_extend_a_delay(void)
         CHECK_DELAY(50);
         wall_offset += 49 * SECOND;
         CHECK_DELAY(1);
-        CHECK_EQ(stats().scheduled_items, 1);
+        CHECK_EQ(stats().delayed_items, 1);
         wall_offset += 2 * SECOND;
         ack(take(1));
         end();
@@ -115,7 +115,7 @@ static void a_retry_keeps_its_seq_and_counts_attempts(void)
         if (attempts == 3)
             rebuild();
         CHECK_EMPTY();
-        CHECK_EQ(stats().scheduled_items, 1);
+        CHECK_EQ(stats().delayed_items, 1);
         monotonic += 6 * SECOND;
     }
     CHECK_EQ(stats().enqueued_items, 1);

@@ -108,7 +108,7 @@ def test_the_core_drains_what_the_reader_found(
         stats = queue.stats()
     assert found == wanted({"items": due})
     assert names == [(item["id"], item["attempts"]) for item in due]
-    assert stats.depth == stats.scheduled_items == delayed
+    assert stats.depth == stats.delayed_items == delayed
     assert sum(loss.lost_items for loss in losses) == expected["damaged"]
     report = verify(path)
     assert not report.corrupt

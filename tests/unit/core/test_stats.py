@@ -192,7 +192,7 @@ def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) 
     now = q.stats()
     assert (now.members_alive, now.unsynced_items) == (1, 0)  # set_options flushed
     assert now.poisoned is now.fault is now.weak_liveness is False
-    assert (now.scheduled_items, now.recoveries, now.unreclaimed) == (0, 0, 0)
+    assert (now.delayed_items, now.recoveries, now.unreclaimed) == (0, 0, 0)
     assert now.epoch == tracker.last.epoch
 
 

@@ -58,7 +58,7 @@ def test_due_items_are_delivered_first_and_delayed_items_block_nothing(
         while c.next_delay() != 0.0 or c.peek().body != b"first":  # type: ignore[union-attr]
             c.wait(0.01)
         assert bodies(c.reserve_many(9, timeout=0)) == [b"first", b"second", b"third", b"fourth"]
-        assert (len(q), q.stats().scheduled_items, q.stats().ready_items) == (3, 3, 0)
+        assert (len(q), q.stats().delayed_items, q.stats().ready_items) == (3, 3, 0)
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_each_item_of_a_batch_has_its_own_delay(open_queue: OpenQueue) -> None:
     assert batch.seqs == [2, 3, 1, 4, 5]
     with q.consumer() as c:
         items = [c.reserve() for _ in range(4)]
-        assert q.stats().scheduled_items == 1
+        assert q.stats().delayed_items == 1
         assert sorted(bodies(items)) == [b"at once", b"first", b"now", b"soon"]
         assert {item.key for item in items} == {b"k", b"l", b"m", None}
         assert c.reserve(timeout=0) is None
@@ -170,18 +170,18 @@ def test_batch_keeps_its_delays_after_full(open_queue: OpenQueue) -> None:
         c.take()
         batch.commit()
         assert (c.take(), c.reserve(timeout=0)) != (None, None)
-    assert (len(q), q.stats().scheduled_items) == (1, 1)
+    assert (len(q), q.stats().delayed_items) == (1, 1)
 
 
 def test_put_array_delays_every_row(open_queue: OpenQueue) -> None:
     q = open_queue()
     rows = numpy.arange(6, dtype="u4").reshape(3, 2)
     assert q.put_array(rows, delay=3600, atomic=False) == [range(1, 4)]
-    assert q.stats().scheduled_items == 3
+    assert q.stats().delayed_items == 3
     q.put_array(rows, delay=0.01)
     with q.consumer() as c:
         assert [c.take().array("u4").tolist() for _ in rows] == rows.tolist()
-        assert (q.stats().scheduled_items, c.reserve(timeout=0)) == (3, None)
+        assert (q.stats().delayed_items, c.reserve(timeout=0)) == (3, None)
 
 
 def test_sealed_queue_still_delivers_delayed_items(open_queue: OpenQueue) -> None:

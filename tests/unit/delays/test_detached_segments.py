@@ -36,7 +36,7 @@ def test_a_held_item_in_the_last_reserved_generation_survives_a_reboot(
     (spool / "control").unlink()
     with open_queue() as q, q.consumer() as c:
         assert c.reserve(timeout=0) is None
-        assert (q.stats().scheduled_items, q.stats().lost_items) == (1, 0)
+        assert (q.stats().delayed_items, q.stats().lost_items) == (1, 0)
 
 
 def test_segments_freed_after_one_that_recovery_detached_are_not_a_loss(

@@ -81,7 +81,7 @@ def test_retries_after_an_outage_do_not_delay_healthy_items(spool: Path) -> None
             for item in c.drain():
                 item.nack(HOUR)
             pass_items(q, c, WINDOW)
-        assert (q.qsize(), q.stats().scheduled_items) == (0, 2 * failing)
+        assert (q.qsize(), q.stats().delayed_items) == (0, 2 * failing)
         with q.consumer() as c:
             pass_items(q, c, 10)
             assert HOUR - 100 < (c.next_delay() or 0) < HOUR + 1
@@ -146,7 +146,7 @@ def test_due_items_count_as_ready(spool: Path, consumer: str) -> None:
                 c.close()
                 ready += 1
         for handle in (other, q):
-            wait_until(lambda: handle.stats().scheduled_items == 2)  # noqa: B023
+            wait_until(lambda: handle.stats().delayed_items == 2)  # noqa: B023
             assert time.time() >= due
             assert (handle.qsize(), handle.stats().ready_items) == (ready, ready)
             assert not handle.empty()
@@ -164,7 +164,7 @@ def test_scattered_delayed_items_never_fill_a_nearly_empty_queue(small: mpqueue.
         assert not small.full()
     stats = small.stats()
     assert stats.items_moved > 0
-    assert (stats.depth, stats.scheduled_items) == (len(expected), len(expected))
+    assert (stats.depth, stats.delayed_items) == (len(expected), len(expected))
     with mpqueue.inspect(small.path) as view:
         records = list(view.items())
     assert {record.id: (record.body, record.headers) for record in records} == expected
@@ -203,7 +203,7 @@ with mpqueue.Queue(sys.argv[1]).consumer() as c:
         except BaseException:
             process.kill()
             raise
-    assert len(small) == small.stats().scheduled_items == 2 * ring_bytes(small) // 200_000
+    assert len(small) == small.stats().delayed_items == 2 * ring_bytes(small) // 200_000
 
 
 @pytest.mark.parametrize("retain", [0, HOUR])

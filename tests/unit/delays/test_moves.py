@@ -120,7 +120,7 @@ def test_discard_until_keeps_in_flight_and_later_items(open_queue: OpenQueue) ->
         assert drain_bodies(c) == [b"200"]
         assert c.discard_until(10**18) == 1, "delayed items must be discarded too"
     stats = q.stats()
-    assert (stats.depth, stats.items_skipped, stats.scheduled_items) == (0, 199, 0)
+    assert (stats.depth, stats.items_skipped, stats.delayed_items) == (0, 199, 0)
 
 
 def test_item_requeued_or_parked_on_its_last_attempt_is_redelivered(

@@ -220,7 +220,7 @@ def test_age_ignores_delayed_retries(open_queue: OpenQueue, spool: Path) -> None
                 q.put_nowait(b"x" * size)
     with q.consumer() as c:
         c.reserve().nack(3600)
-        assert (q.stats().scheduled_items, q.stats().items_moved) == (1, 0)
+        assert (q.stats().delayed_items, q.stats().items_moved) == (1, 0)
         assert all(0 < age <= time.time() - second for age in ages())
     assert all(0 < age <= time.time() - second for age in ages()), "the delay outlasts the consumer"
     with q.consumer() as c:

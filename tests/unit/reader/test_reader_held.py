@@ -51,7 +51,7 @@ def assert_agreement(queue: mpqueue.Queue[bytes], ready: set[bytes], delayed: se
         assert (
             core.consumer_attached or len(read_segments(view)) == core.segments + core.kept_segments
         )
-    assert (core.depth, core.scheduled_items, core.lost_items) == (len(found), len(delayed), 0)
+    assert (core.depth, core.delayed_items, core.lost_items) == (len(found), len(delayed), 0)
     ignored = {"oldest_ready_age_seconds", *(BACKGROUND if core.consumer_attached else ())}
     assert {name: value for name, value in vars(read).items() if name not in ignored} == {
         name: value for name, value in vars(core).items() if name not in ignored
@@ -272,4 +272,4 @@ def test_delayed_items_are_counted_across_chunks(
     with inspect(image.write()) as view:
         stats = read_stats(view)
     assert stats is not None
-    assert stats.scheduled_items == delayed
+    assert stats.delayed_items == delayed

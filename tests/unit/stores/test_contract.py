@@ -286,7 +286,7 @@ def test_due_retries_count_as_ready(open_one: Open) -> None:
             item.nack(delay)
         while q.qsize() < 3:
             time.sleep(0.01)
-        assert (q.qsize(), q.stats().scheduled_items) == (3, 2)
+        assert (q.qsize(), q.stats().delayed_items) == (3, 2)
 
 
 def test_delays_are_honored_and_survive_reopening(open_one: Open) -> None:
@@ -441,7 +441,7 @@ def test_stats_fields_have_the_same_meaning(open_one: Open) -> None:
     assert (now.items_enqueued, now.items_duplicate, now.items_dropped, now.full) == (4, 1, 1, 1)
     assert (now.items_delivered, now.items_redelivered, now.items_nacked) == (3, 0, 1)
     assert (now.items_acked, now.items_skipped, now.items_settled) == (1, 1, 2)
-    assert (now.depth, now.ready_items, now.reserved_items, now.scheduled_items) == (2, 0, 1, 1)
+    assert (now.depth, now.ready_items, now.reserved_items, now.delayed_items) == (2, 0, 1, 1)
     assert (now.floor, now.next_seq, now.floor_lag_items) == (3, 5, 2)
     assert 0 < now.oldest_ready_age_seconds < 60
     assert now.consumer_attached

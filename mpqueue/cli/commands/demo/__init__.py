@@ -170,7 +170,7 @@ class Demo:
                 twice += 1
             else:
                 seen[producer][number] = 1
-        lost = sum(marks.count(0) for marks in seen)
+        lost = sum(counts.count(0) for counts in seen)
         attempted, accepted = self._put_counts()
         with mpqueue.Queue(self._job.queue, create=False) as queue:
             stats = queue.stats()

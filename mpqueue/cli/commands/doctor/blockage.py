@@ -88,7 +88,7 @@ def _ways_to_free_space(now: Stats | None, detached: int) -> str:
         ways.append(f"settle the {count(now.reserved_items, 'item')} in flight")
     if now.ready_items:
         ways.append("consume the ready items")
-    if now.scheduled_items and detached and not now.consumer_attached:
+    if now.delayed_items and detached and not now.consumer_attached:
         ways.append("start a consumer to compact the segments that are mostly empty")
     elif not ways:
         ways.append("consume the delayed items when they are due")
