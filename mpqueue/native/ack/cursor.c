@@ -364,7 +364,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
 }
 
 /* ---- the cursor writer thread, which is started on demand. It syncs acks and frees segments. It
- * also ends delays, so that other processes see correct counts while the application is busy. */
+ * also ends delays, so that other processes see correct counts while the application is busy.
+ * Under the interval policy, it flushes the overdue items of producers that have died. */
 
 static uint64_t window_generation(const struct mpq_consumer *consumer)
 {
@@ -414,18 +415,21 @@ static void wake_writer(struct mpq_consumer *consumer)
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);
-    uint64_t ns = unreclaimed ? RECLAIM_RETRY_NS : FOREVER_NS;
+    uint64_t ns = mpq_min64(unreclaimed ? RECLAIM_RETRY_NS : FOREVER_NS,
+                            mpq_interval_check_ns(consumer->queue));
     consumer->writer_deadline = mpq_heap_min(&consumer->delays);
     if (consumer->delays.count != 0) {
         const uint64_t now = mpq_now(consumer);
         const uint64_t left = mpq_max64(consumer->writer_deadline, now + DELAY_CHECK_MIN_NS) - now;
         ns = mpq_min64(ns, mpq_min64(left, DELAY_CHECK_MAX_NS));
     }
-    if (!writer_wait(consumer, ns) && unreclaimed) {
-        mpq_mutex_unlock(&consumer->mutex);
+    if (writer_wait(consumer, ns))
+        return;
+    mpq_mutex_unlock(&consumer->mutex);
+    mpq_flush_if_due(consumer->queue);
+    if (unreclaimed)
         mpq_reclaim(consumer);
-        mpq_mutex_lock(&consumer->mutex);
-    }
+    mpq_mutex_lock(&consumer->mutex);
 }
 
 static void *writer_main(void *argument)
@@ -481,6 +485,16 @@ static void *writer_main(void *argument)
     return NULL;
 }
 
+static void run_writer(struct mpq_consumer *consumer)
+{
+    mpq_io *io = consumer->queue->io;
+    if (consumer->writer_started)
+        wake_writer(consumer);
+    else
+        consumer->writer_started =
+            io->spawn(io, &consumer->writer_thread, writer_main, consumer) == 0;
+}
+
 static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -497,12 +511,7 @@ static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
     consumer->writer_sync_requested |= persist;
     consumer->writer_reclaim_requested |= reclaim;
     consumer->writer_deadline = mpq_min64(consumer->writer_deadline, deadline);
-    mpq_io *io = consumer->queue->io;
-    if (consumer->writer_started)
-        wake_writer(consumer);
-    else
-        consumer->writer_started =
-            io->spawn(io, &consumer->writer_thread, writer_main, consumer) == 0;
+    run_writer(consumer);
 }
 
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer)
@@ -514,6 +523,9 @@ void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     request_work(consumer, false);
+    if (mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_INTERVAL &&
+        !consumer->writer_stop)
+        run_writer(consumer);
     mpq_mutex_unlock(&consumer->mutex);
 }
 

@@ -18,7 +18,6 @@
 #include "shm/member.h"
 #include "shm/sigbus.h"
 #include "shm/wait.h"
-#include "log/flush_timer.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure.h"
@@ -242,8 +241,6 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
     status = wait_for_local_consumer(queue, call, error);
     if (status == MPQ_OK)
         status = acquire_role(queue, call, consumer, error);
-    if (status == MPQ_OK)
-        mpq_interval_watch(queue);
     mpq_exit(queue);
     return status;
 }

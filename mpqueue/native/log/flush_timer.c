@@ -6,9 +6,9 @@
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
  * I3. A timer flushes before SIGTERM kills its process. If the process dies suddenly in any other
- *     way, its items are flushed by the watcher thread of any other producer or of the consumer.
- *     If there is none, they are flushed by the next process that puts, consumes, opens or closes
- *     the queue, or exits with the queue open. */
+ *     way, its items are flushed by the consumer's cursor writer thread. If there is no consumer,
+ *     they are flushed by the next process that puts, opens or closes the queue, or exits with the
+ *     queue open. */
 #include "log/flush_timer.h"
 
 #include <limits.h>
@@ -21,8 +21,8 @@
 #include "log/flush.h"
 #include "log/sigterm.h"
 
-/* How long the watcher leaves an overdue flush to the timer thread of a live producer. */
-#define WATCHER_GRACE_NS (10 * MPQ_MS)
+/* How long the consumer leaves an overdue flush to the timer thread of a live producer. */
+#define GRACE_NS (10 * MPQ_MS)
 
 /* The values of timer->disabled. */
 enum { TIMER_ENABLED, TIMER_CLOSED, TIMER_EXITING };
@@ -112,64 +112,9 @@ static bool timer_arm(struct mpq_queue *queue)
     return failed == 0 || failed == MPQ_SPAWN_SIMULATED;
 }
 
-static void watcher_sleep(struct mpq_queue *queue, uint64_t sleep_ns)
-{
-    (void)queue->io->futex_wait(queue->io, &queue->fork->timer.disabled, TIMER_ENABLED,
-                                mpq_min64(sleep_ns, MPQ_WAIT_INTERVAL_NS));
-}
-
-/* Flushes overdue items that no other thread has begun to flush, because their producer died. */
-static void *watcher_main(void *argument)
-{
-    struct mpq_queue *queue = argument;
-    struct mpq_control *control = queue->control;
-    while (mpq_load(queue->fork->timer.disabled) == TIMER_ENABLED) {
-        const uint64_t started = mpq_load(control->flush_started);
-        const uint64_t left_ns = time_left_ns(queue);
-        if (left_ns != 0 || !mpq_interval_unsynced(queue)) {
-            /* Once the interval has passed, a put flushes its own items, so the next deadline is at
-             * least one interval away. */
-            const uint64_t sleep_ns = left_ns != 0 ? left_ns : mpq_load(control->interval_ns);
-            watcher_sleep(queue, mpq_max64(sleep_ns, WATCHER_GRACE_NS));
-            continue;
-        }
-        /* Allow for a flush that is in progress, so that idle handles do not repeat slow ones. */
-        const bool flushing = started != mpq_load(control->flush_done);
-        watcher_sleep(queue, flushing ? MPQ_WAIT_INTERVAL_NS : WATCHER_GRACE_NS);
-        if (mpq_load(control->flush_started) != started ||
-            mpq_load(queue->fork->timer.disabled) != TIMER_ENABLED)
-            continue;
-        mpq_flush_if_due(queue);
-        if (mpq_load(control->flush_done) <= started) /* The flush failed, so retry slowly. */
-            watcher_sleep(queue, MPQ_WAIT_INTERVAL_NS);
-    }
-    return NULL;
-}
-
-/* Starts the watcher thread once. A failure is ignored, because no live producer depends on it. */
-static void watcher_start(struct mpq_queue *queue)
-{
-    MPQ_ASSERT_QUEUE_LOCKED(queue);
-    struct mpq_flush_timer *timer = &queue->fork->timer;
-    if (MPQ_LIKELY(timer->watcher_started) || mpq_load(timer->disabled) != TIMER_ENABLED)
-        return;
-    timer->watcher_started = true;
-    timer->watcher_joinable =
-        queue->io->spawn(queue->io, &timer->watcher, watcher_main, queue) == 0;
-}
-
-void mpq_interval_watch(struct mpq_queue *queue)
-{
-    mpq_mutex_lock(&queue->mutex);
-    if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)
-        watcher_start(queue);
-    mpq_mutex_unlock(&queue->mutex);
-}
-
 bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);
-    watcher_start(queue);
     return !flush_due(queue, items) && timer_arm(queue);
 }
 
@@ -187,6 +132,17 @@ void mpq_flush_if_due(struct mpq_queue *queue)
         (void)mpq_flush_now(queue, NULL); /* If the flush fails, the next put reports it. */
 }
 
+uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
+{
+    if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
+        return UINT64_MAX;
+    /* Once the interval has passed, a put flushes its own items, so the next deadline is at least
+     * one interval away. The limit allows for another process changing the options. */
+    const uint64_t left_ns = time_left_ns(queue);
+    const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
+    return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;
+}
+
 void mpq_interval_open(struct mpq_queue *queue)
 {
     mpq_mutex_lock(&queue->mutex);
@@ -201,12 +157,9 @@ void mpq_interval_close(struct mpq_queue *queue)
     mpq_mutex_lock(&queue->mutex);
     atomic_store(&timer->disabled, TIMER_CLOSED);
     mpq_mutex_unlock(&queue->mutex);
-    if (timer->joinable || timer->watcher_joinable)
+    if (timer->joinable)
         (void)queue->io->futex_wake(queue->io, &timer->disabled, INT_MAX);
     timer_join(timer);
-    if (timer->watcher_joinable)
-        pthread_join(timer->watcher, NULL);
-    timer->watcher_joinable = false;
 }
 
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error)

@@ -16,15 +16,14 @@ bool mpq_interval_unsynced(const struct mpq_queue *queue);
  * because a producer that has died can no longer flush its own items. */
 void mpq_flush_if_due(struct mpq_queue *queue);
 
+/* Returns how long the consumer may wait before it calls mpq_flush_if_due() again, or UINT64_MAX
+ * if the policy is not interval. */
+uint64_t mpq_interval_check_ns(struct mpq_queue *queue);
+
 /* Starts the timer if a new handle finds unsynced items. */
 void mpq_interval_open(struct mpq_queue *queue);
 
-/* Under the interval policy, starts the thread that flushes for dead producers until the handle is
- * closed. A put also starts it. Opening a handle does not, so that a process that only opens the
- * queue and then forks its workers has no thread. */
-void mpq_interval_watch(struct mpq_queue *queue);
-
-/* Stops the timer and the watcher permanently and waits for their threads. */
+/* Stops the timer permanently and waits for its thread. */
 void mpq_interval_close(struct mpq_queue *queue);
 
 #endif

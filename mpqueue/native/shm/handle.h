@@ -32,8 +32,6 @@ struct mpq_flush_timer { /* see flush_timer.c; guarded by queue->mutex */
      * this word as a futex. */
     _Atomic uint32_t disabled;
     bool running, joinable;
-    pthread_t watcher;
-    bool watcher_started, watcher_joinable;
     /* Set if a flush by the timer thread failed. Read this only after joining the thread. */
     bool failed;
 };

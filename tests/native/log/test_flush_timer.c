@@ -84,7 +84,7 @@ static void timer_flushes_at_the_deadline_and_restarts(void)
     put_ok(queue, "item", 4);
     CHECK_EQ(mpq_load(queue->control->durable_items), 1);
     expire_timer(queue);
-    CHECK(threads == 3); /* the watcher and two timers */
+    CHECK(threads == 2);
     expect_durable_and_close(queue, 3);
 }
 

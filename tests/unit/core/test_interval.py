@@ -35,10 +35,8 @@ def test_an_idle_producer_flushes_and_its_timer_exits(spool: Path) -> None:
         for _ in range(50):
             queue.put(b"reading")
         wait_until_flushed(queue)
-        while len(set(os.listdir("/proc/self/task")) - threads) > 1:  # The watcher remains.
+        while set(os.listdir("/proc/self/task")) - threads:
             time.sleep(0.005)
-    while set(os.listdir("/proc/self/task")) - threads:
-        time.sleep(0.005)
 
 
 @pytest.mark.parametrize(
@@ -137,18 +135,12 @@ def test_another_process_flushes_for_a_dead_producer(
         assert queue.stats().unsynced_items == 0
 
 
-@pytest.mark.parametrize("role", ["producer", "consumer"])
-def test_an_idle_handle_flushes_for_a_killed_producer(
-    spool: Path, run_python: RunPython, role: str
-) -> None:
+def test_an_idle_consumer_flushes_for_a_killed_producer(spool: Path, run_python: RunPython) -> None:
     run_python(
         f"""
         import os, signal, time, mpqueue
         queue = mpqueue.Queue({str(spool)!r}, durability="interval", interval=3600)
-        idle = queue.consumer() if {role!r} == "consumer" else queue.put(b"own")
-        queue.flush()
-        while len(os.listdir("/proc/self/task")) > 2 and {role!r} == "producer":
-            time.sleep(0.005)  # Wait for the timer to exit.
+        consumer = queue.consumer()
         if os.fork() == 0:
             queue.put(b"x")
             signal.raise_signal(signal.SIGKILL)
