@@ -11,11 +11,13 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from socket import socket, socketpair
+from types import SimpleNamespace
 
 import pytest
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue._pool.shutdown import Shutdown
 from mpqueue._util.signals import DUPLICATE_WINDOW_S
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -220,3 +222,18 @@ def test_progress_is_shown_on_a_terminal(rig: Rig) -> None:
                 job.close()
     assert screen.endswith(b"mpqueue: 1 done, 0 failed attempts, 1 dead letter\r\n")
     assert process.wait() == 9
+
+
+def test_a_flood_of_signals_does_not_nest_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_signal() -> None:
+        calls.append(shutdown.immediate)
+        signal.raise_signal(signal.SIGTERM)  # The next signal arrives during the handler.
+
+    calls: list[bool] = []
+    now, shutdown = 0.0, Shutdown()
+    monkeypatch.setattr("mpqueue._pool.shutdown.time", SimpleNamespace(monotonic=lambda: now))
+    with shutdown.listening(on_signal):
+        signal.raise_signal(signal.SIGTERM)
+        now += 2 * DUPLICATE_WINDOW_S
+        signal.raise_signal(signal.SIGTERM)
+    assert calls == [False, True]
