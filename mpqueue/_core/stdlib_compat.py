@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -14,6 +13,7 @@ from typing_extensions import TypeVar
 from mpqueue._core import unwinding
 from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._model.stats import Stats
+from mpqueue._native import getpid
 from mpqueue.exceptions import Closed, ConsumerBusy, Full
 
 T = TypeVar("T", default=bytes)
@@ -68,7 +68,7 @@ class StdlibMixin(Generic[T]):
 
     def _take_role(self) -> Tasks:
         """Take the consumer role for get(), unless another thread has just done so."""
-        pid = os.getpid()
+        pid = getpid()
         with self._role_locks.setdefault(pid, threading.RLock()):
             tasks = self._tasks.get(pid)
             if tasks is None:
@@ -87,7 +87,7 @@ class StdlibMixin(Generic[T]):
 
     def _put_blocked(self) -> None:
         """Called periodically while a put without a timeout waits for space."""
-        if tasks := self._tasks.get(os.getpid()):
+        if tasks := self._tasks.get(getpid()):
             tasks.put_blocked(self)
             return
         # If greenlet is imported, assume that another greenlet may be consuming, because
@@ -132,7 +132,7 @@ class StdlibMixin(Generic[T]):
             timeout = 0
         elif timeout is not None:
             check_timeout(timeout)
-        value: T = (self._tasks.get(os.getpid()) or self._take_role()).get(self, timeout)
+        value: T = (self._tasks.get(getpid()) or self._take_role()).get(self, timeout)
         return value
 
     def get_nowait(self) -> T:
@@ -161,7 +161,7 @@ class StdlibMixin(Generic[T]):
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """
-        if tasks := self._tasks.get(os.getpid()):
+        if tasks := self._tasks.get(getpid()):
             if self._auto_ack:
                 tasks.count_done()
             else:
@@ -182,14 +182,14 @@ class StdlibMixin(Generic[T]):
 
         After `shutdown(immediate=True)`, only items that get() has returned are counted.
         """
-        tasks = self._tasks.get(os.getpid())
+        tasks = self._tasks.get(getpid())
         deferred = tasks.deferred if tasks and not self._immediate_shutdown else 0
         return max(0, self._pending() - deferred)
 
     def _pending(self) -> int:
         """Return the number of items that join() has to wait for."""
         queued = 0 if self._immediate_shutdown else len(self)
-        tasks = self._tasks.get(os.getpid())
+        tasks = self._tasks.get(getpid())
         if tasks is None:
             return queued
         if self._auto_ack or self._immediate_shutdown:
@@ -224,7 +224,7 @@ class StdlibMixin(Generic[T]):
             if self.closed:
                 raise Closed(f"{self.path}: the queue was closed while join() waited")
             self._check_exists()
-            if deadline is None and (tasks := self._tasks.get(os.getpid())):
+            if deadline is None and (tasks := self._tasks.get(getpid())):
                 tasks.join_blocked(self, time.monotonic() - began)
             time.sleep(pause)
             pause = min(pause * 2, _JOIN_POLL_SECONDS)

@@ -85,7 +85,8 @@ class _Call(NamedTuple):
 
     thread: int
     delivered: int  # The value of Tasks.delivered at the time of the call.
-    failure: str | None  # The type of the exception that was propagating.
+    failure: str | None  # The type of the ordinary exception that was propagating.
+    interrupted: bool = False  # Whether an exit or a cancellation was propagating.
 
 
 def _failed_items(deliveries: list[_Delivery], calls: list[_Call]) -> dict[Any, str]:
@@ -146,7 +147,6 @@ class Tasks:
         self.consumer = consumer
         self.delivered = 0
         self.finished = 0
-        self.deferred = 0
         self._deferred_calls: list[_Call] = []
         self._path = consumer.queue.path
         self._pid = os.getpid()
@@ -157,9 +157,11 @@ class Tasks:
         # alive, so Python cannot reuse an id() while it is a key here.
         self._by_value: dict[int, list[_Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
+        # A delivery that overlaps with no other is stored here instead of in the two dictionaries,
+        # as the fields of a _Delivery. This makes processing one item at a time much faster.
+        self._sole: tuple[Any, int, int] | None = None
         self._count = 0
         self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
-        self._deferred_interrupted = False  # Whether a deferred call reported interrupted work.
         # The threads that got an item and are not in get() now, each with the value of `delivered`
         # at that time.
         self._workers: dict[int, int] = {}
@@ -194,6 +196,11 @@ class Tasks:
             )
 
     @property
+    def deferred(self) -> int:
+        """The number of task_done() calls whose ack is deferred."""
+        return len(self._deferred_calls)
+
+    @property
     def interrupted(self) -> int:
         """The number of items that are in flight only because their work was interrupted."""
         return sum(not item.settled for item in self._interrupted.copy().values())
@@ -202,16 +209,9 @@ class Tasks:
         """Reserve an item and return its value."""
         thread = get_ident()
         self._workers.pop(thread, None)
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
-        if self.deferred:
-            self._pause_to_balance(queue, deadline)
-        elif self._count >= WARN_ITEMS and not self.finished:
-            self._warn("task_done() has never been called")
-        if len(self._interrupted) >= UNACKED_MAX:
-            self._retry_interrupted()
-        item = None if self._count and self._at_limit() else self.consumer.reserve(0)
+        item = None if self._count or self._interrupted else self.consumer.reserve(0)
         if item is None:
-            item = self._wait(queue, deadline)
+            item = self._reserve(queue, timeout)
         value = item.value
         if queue._auto_ack:
             self._ack_in_get(item)
@@ -220,19 +220,43 @@ class Tasks:
         if (found := unwinding.current()) is not None:
             _ends_work(found.error, +1)
         with self._lock:
-            if self.deferred and item.seq in self._latest:
+            if self._deferred_calls and item.seq in self._latest:
                 # Raise, because items whose acks stay deferred would otherwise expire and be
                 # redelivered indefinitely, even though they are finished.
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
+            self._workers[thread] = self.delivered = number = self.delivered + 1
             self._count += 1
-            self.delivered += 1
-            self._latest[seq := item.seq] = item
-            self._interrupted.pop(seq, None)
-            self._by_value.setdefault(id(value), []).append(_Delivery(item, thread, self.delivered))
-            self._workers[thread] = self.delivered
+            if self._count == 1:
+                self._sole = item, thread, number
+            else:
+                self._index_sole()
+                self._index(_Delivery(item, thread, number))
+            if self._interrupted:
+                self._interrupted.pop(item.seq, None)
         return value
+
+    def _index(self, delivery: _Delivery) -> None:
+        self._latest[delivery.item.seq] = delivery.item
+        self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
+
+    def _index_sole(self) -> None:
+        sole, self._sole = self._sole, None
+        if sole is not None:
+            self._index(_Delivery(*sole))
+
+    def _reserve(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
+        """Reserve an item, subject to the limits on unacked items."""
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        if self._deferred_calls:
+            self._pause_to_balance(queue, deadline)
+        elif self._count >= WARN_ITEMS and not self.finished:
+            self._warn("task_done() has never been called")
+        if len(self._interrupted) >= UNACKED_MAX:
+            self._retry_interrupted()
+        item = None if self._at_limit() else self.consumer.reserve(0)
+        return self._wait(queue, deadline) if item is None else item
 
     def _ack_in_get(self, item: Any) -> None:
         with self._lock:  # Count the delivery before the ack, so that join() cannot miss the item.
@@ -251,47 +275,16 @@ class Tasks:
 
     def done(self, value: object) -> None:
         """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
-        thread, interrupted, failure = get_ident(), False, None
-        if (found := unwinding.current()) is not None and _ends_work(found.error, -1):
-            thread, interrupted = found.thread, not isinstance(found.error, Exception)
-            failure = None if interrupted else type(found.error).__name__
-        items: list[Any] = []
-        failed: dict[Any, str] = {}
+        found = unwinding.current()
         with self._lock:
-            if not self._count:
-                raise ValueError(TOO_MANY)
-            if value is ...:
-                self.deferred += 1
-                self._deferred_interrupted |= interrupted
-                if failure or self._count > 1:  # Keep the single-item case cheap.
-                    self._deferred_calls.append(_Call(thread, self.delivered, failure))
-            elif interrupted:
-                self._hold([self._remove(value)])
-            elif failure:
-                failed[self._remove(value)] = _reason(failure)
+            sole = self._sole
+            if sole and found is None and (value is ... or value is sole[0].value):
+                self._sole, self._count = None, 0
+                items, failed = [sole[0]], None
             else:
-                items.append(self._remove(value))
-            if self.deferred == self._count:
-                rest = [each for same in self._by_value.values() for each in same]
-                # Any of the remaining items may be the interrupted one, so ack none of them.
-                if self._deferred_interrupted:
-                    self._hold([each.item for each in rest])
-                else:
-                    if self._deferred_calls:
-                        failed |= _failed_items(rest, self._deferred_calls)
-                    items += [each.item for each in rest if each.item not in failed]
-                self._deferred_calls.clear()
-                self._deferred_interrupted = False
-                self._by_value.clear()
-                self._latest.clear()
-                self._count = self.deferred = 0
-                self._pause_scale = 1
-                if self._pause_until:
-                    self._pause_until = 0.0
-                    self._balanced.notify_all()
-            elif value is ... and self.deferred == 1:
-                self._deferred_at = time.monotonic()
-            self._handed_off |= get_ident() not in self._workers
+                items, failed = self._finish(value, found)
+            if get_ident() not in self._workers:
+                self._handed_off = True
         try:
             if failed:
                 self._dead_letter(failed)
@@ -302,6 +295,48 @@ class Tasks:
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
+
+    def _finish(
+        self, value: object, found: unwinding.Unwinding | None
+    ) -> tuple[list[Any], dict[Any, str]]:
+        """Record a task_done() call, and return the items to ack and the items to dead-letter."""
+        if not self._count:
+            raise ValueError(TOO_MANY)
+        self._index_sole()
+        if found is None or not _ends_work(found.error, -1):
+            call = _Call(get_ident(), self.delivered, None)
+        elif isinstance(found.error, Exception):
+            call = _Call(found.thread, self.delivered, type(found.error).__name__)
+        else:
+            call = _Call(found.thread, self.delivered, None, interrupted=True)
+        items, failed, calls = [], {}, self._deferred_calls
+        if value is ...:
+            if not calls:
+                self._deferred_at = time.monotonic()
+            calls.append(call)
+        elif call.interrupted:
+            self._hold([self._remove(value)])
+        elif call.failure:
+            failed[self._remove(value)] = _reason(call.failure)
+        else:
+            items.append(self._remove(value))
+        if len(calls) == self._count:
+            rest = [each for same in self._by_value.values() for each in same]
+            # Any of the remaining items may be the interrupted one, so ack none of them.
+            if any(each.interrupted for each in calls):
+                self._hold([each.item for each in rest])
+            else:
+                failed |= _failed_items(rest, calls)
+                items += [each.item for each in rest if each.item not in failed]
+            calls.clear()
+            self._by_value.clear()
+            self._latest.clear()
+            self._count = 0
+            self._pause_scale = 1
+            if self._pause_until:
+                self._pause_until = 0.0
+                self._balanced.notify_all()
+        return items, failed
 
     def _dead_letter(self, failed: dict[Any, str]) -> None:
         """Dead-letter failed items, without masking the exception that is propagating.

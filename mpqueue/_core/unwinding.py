@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from threading import get_ident
-from types import CodeType
+from types import CodeType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,8 +78,10 @@ class _Forwarding:
         return self._method(*args, **kwargs)
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        bound = self._method.__get__(instance, owner)
-        if sys.exception() is None or instance is None or (found := current()) is None:
+        if instance is None:
+            return self._method
+        bound = MethodType(self._method, instance)
+        if sys.exception() is None or (found := current()) is None:
             return bound
 
         @functools.wraps(bound)

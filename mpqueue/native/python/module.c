@@ -4,6 +4,9 @@
  * module.h defines the terms and lists the invariants of the whole extension. */
 #include "python/module.h"
 
+#include <pthread.h>
+#include <unistd.h>
+
 /* ---- functions ------------------------------------------------------------------------------- */
 
 static PyObject *module_destroy(PyObject *module, PyObject *args)
@@ -55,6 +58,27 @@ static PyObject *module_xxh64(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromUnsignedLongLong(hash);
 }
 
+static pid_t cached_pid; /* 0 if fork() does not keep it up to date */
+
+static void update_pid(void)
+{
+    cached_pid = getpid();
+}
+
+/* Unlike os.register_at_fork(), pthread_atfork() also covers a fork by an embedding C program. */
+static void cache_pid(void)
+{
+    if (pthread_atfork(NULL, NULL, update_pid) == 0)
+        update_pid();
+}
+
+static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    (void)pthread_once(&once, cache_pid);
+    return PyLong_FromLong(cached_pid != 0 ? cached_pid : getpid());
+}
+
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
      "Delete the queue at a path and return the name of its semaphore."},
@@ -69,6 +93,7 @@ static PyMethodDef functions[] = {
      "Validate, encode and snapshot the items of a put_many() call."},
     {"is_shutdown", module_is_shutdown, METH_O,
      "Return whether an exception asks the process to stop without reporting a failure."},
+    {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},
