@@ -22,8 +22,8 @@ endif()
 add_library(mpqcore STATIC
   base/array.c base/checksum.c base/descriptor.c base/error.c base/io.c base/linux.c base/mutex.c
   base/names.c
-  shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c shm/options.c
-  shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
+  shm/config.c shm/control.c shm/file_lock.c shm/handle.c shm/lock.c shm/member.c shm/meta.c
+  shm/options.c shm/semaphore.c shm/sigbus.c shm/sigbus_unwind.c shm/wait.c
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
   log/quarantine.c log/segment.c log/segment_check.c log/sigterm.c log/watermark.c
   producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
@@ -35,9 +35,8 @@ add_library(mpqcore STATIC
   consumer/consumer.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c
   consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
-  recovery/rebuild_held.c recovery/rebuild_scan.c recovery/recover.c recovery/sweep.c
-  recovery/upgrade.c
-  recovery/version.c
+  recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
+  recovery/sweep.c recovery/upgrade.c recovery/version.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/set_options.c
   queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)

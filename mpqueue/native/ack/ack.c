@@ -64,6 +64,7 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
                                 struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (MPQ_LIKELY(mpq_in_window(consumer, seq)))
         return MPQ_OK;
     const mpq_status status = mpq_window_advance(consumer, seq, error);

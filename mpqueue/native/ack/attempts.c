@@ -71,6 +71,7 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
 
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_error error;
     if ((entry->marked || entry->attempts > 1 || entry->state == MPQ_ENTRY_DELAYED) &&
@@ -136,6 +137,7 @@ void mpq_attempts_refund(struct mpq_entry *entry)
 
 void mpq_attempts_confirm_all(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->in_flight == 0)
         return;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;

@@ -54,6 +54,7 @@ static uint32_t index_of_generation(const struct mpq_held *held, uint64_t genera
 
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
     const uint32_t index = index_of_generation(held, generation);
     return index < held->count && held->segments[index].generation == generation
@@ -103,6 +104,7 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
 
 void mpq_held_count_detached(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_control *control = consumer->queue->control;
     struct mpq_held *held = &consumer->held;
     const uint32_t count = index_of_generation(held, mpq_load(control->oldest_generation));
@@ -115,6 +117,7 @@ void mpq_held_count_detached(struct mpq_consumer *consumer)
 
 void mpq_held_check_disk(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     const uint64_t detached = mpq_load(queue->control->held_segments);
     consumer->held.disk_short =
@@ -125,6 +128,7 @@ void mpq_held_check_disk(struct mpq_consumer *consumer)
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
                                      struct mpq_held_segment *segment)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
     /* log/segment.c limits the resident pages of the segments in the ring. */
     if (segment->generation >= mpq_load(consumer->queue->control->oldest_generation))
@@ -147,6 +151,7 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                     uint64_t position)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t offset = MPQ_POSITION_OFF(position);
     segment->dirty_from = segment->dirty_to != 0 ? mpq_min64(segment->dirty_from, offset) : offset;
     segment->dirty_to = mpq_max64(segment->dirty_to, offset + MPQ_FRAME_HEADER);
@@ -226,6 +231,84 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
     return MPQ_OK;
 }
 
+/* ---- lookup */
+
+/* Returns the index of the only segment that can contain `seq`. There must be a segment. */
+static uint32_t index_of_seq(const struct mpq_held *held, uint64_t seq)
+{
+    uint32_t low = 0, high = held->count - 1;
+    while (low < high) {
+        const uint32_t middle = high - (high - low) / 2;
+        if (held->segments[middle].first_seq <= seq)
+            low = middle;
+        else
+            high = middle - 1;
+    }
+    return low;
+}
+
+/* Returns the index of the segment's first entry whose seq is at least `seq`. */
+static uint32_t index_in_segment(const struct mpq_held_segment *segment, uint64_t seq)
+{
+    uint32_t low = 0, high = segment->count;
+    while (low < high) {
+        const uint32_t middle = low + (high - low) / 2;
+        if (segment->entries[middle].seq < seq)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const struct mpq_held *held = &consumer->held;
+    if (held->count == 0)
+        return NULL;
+    const struct mpq_held_segment *segment = &held->segments[index_of_seq(held, seq)];
+    const uint32_t index = index_in_segment(segment, seq);
+    return index < segment->count && segment->entries[index].seq == seq ? &segment->entries[index]
+                                                                        : NULL;
+}
+
+/* Like mpq_entry_next(), but considers only held entries. */
+static struct mpq_entry *next_held(struct mpq_consumer *consumer, uint64_t seq, bool active)
+{
+    const struct mpq_held *held = &consumer->held;
+    if ((active ? held->active : consumer->record.held_items) == 0)
+        return NULL;
+    seq = mpq_max64(seq, active ? held->first_active : consumer->record.first_held);
+    for (uint32_t i = index_of_seq(held, seq); i < held->count; i++) {
+        const struct mpq_held_segment *segment = &held->segments[i];
+        if ((active ? segment->active : segment->items) == 0)
+            continue;
+        for (uint32_t k = index_in_segment(segment, seq); k < segment->count; k++) {
+            if (active && segment->active_bits[k / 64] >> k % 64 == 0)
+                k |= 63;
+            else if (mpq_entry_matches(&segment->entries[k], active))
+                return &segment->entries[k];
+        }
+    }
+    return NULL;
+}
+
+struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t start = consumer->record.window_start;
+    struct mpq_entry *entry = seq < start ? next_held(consumer, seq, active) : NULL;
+    if (entry != NULL)
+        return entry;
+    for (seq = mpq_max64(seq, start); seq < consumer->read_seq; seq++) {
+        entry = mpq_window_entry(consumer, seq);
+        if (entry->seq == seq && mpq_entry_matches(entry, active))
+            return entry;
+    }
+    return NULL;
+}
+
 /* ---- entries */
 
 static void set_first_active(struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -245,7 +328,7 @@ static void count_active(struct mpq_consumer *consumer, struct mpq_held_segment 
     if (by > 0 && (held->first_active == 0 || entry->seq < held->first_active))
         set_first_active(consumer, entry);
     else if (by < 0 && entry->seq == held->first_active)
-        set_first_active(consumer, mpq_held_next(consumer, entry->seq, true));
+        set_first_active(consumer, next_held(consumer, entry->seq, true));
 }
 
 static void update_heap_node(struct mpq_consumer *consumer, struct mpq_entry *entry)
@@ -306,68 +389,9 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
         segment->generation < MPQ_POSITION_GEN(consumer->record.window_position))
         consumer->held.emptied = true;
     if (entry->seq == consumer->record.first_held) {
-        const struct mpq_entry *next = mpq_held_next(consumer, entry->seq, false);
+        const struct mpq_entry *next = next_held(consumer, entry->seq, false);
         consumer->record.first_held = next != NULL ? next->seq : 0;
     }
-}
-
-/* Returns the index of the only segment that can contain `seq`. There must be a segment. */
-static uint32_t index_of_seq(const struct mpq_held *held, uint64_t seq)
-{
-    uint32_t low = 0, high = held->count - 1;
-    while (low < high) {
-        const uint32_t middle = high - (high - low) / 2;
-        if (held->segments[middle].first_seq <= seq)
-            low = middle;
-        else
-            high = middle - 1;
-    }
-    return low;
-}
-
-/* Returns the index of the segment's first entry whose seq is at least `seq`. */
-static uint32_t index_in_segment(const struct mpq_held_segment *segment, uint64_t seq)
-{
-    uint32_t low = 0, high = segment->count;
-    while (low < high) {
-        const uint32_t middle = low + (high - low) / 2;
-        if (segment->entries[middle].seq < seq)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low;
-}
-
-struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq)
-{
-    const struct mpq_held *held = &consumer->held;
-    if (held->count == 0)
-        return NULL;
-    const struct mpq_held_segment *segment = &held->segments[index_of_seq(held, seq)];
-    const uint32_t index = index_in_segment(segment, seq);
-    return index < segment->count && segment->entries[index].seq == seq ? &segment->entries[index]
-                                                                        : NULL;
-}
-
-struct mpq_entry *mpq_held_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
-{
-    const struct mpq_held *held = &consumer->held;
-    if ((active ? held->active : consumer->record.held_items) == 0)
-        return NULL;
-    seq = mpq_max64(seq, active ? held->first_active : consumer->record.first_held);
-    for (uint32_t i = index_of_seq(held, seq); i < held->count; i++) {
-        const struct mpq_held_segment *segment = &held->segments[i];
-        if ((active ? segment->active : segment->items) == 0)
-            continue;
-        for (uint32_t k = index_in_segment(segment, seq); k < segment->count; k++) {
-            if (active && segment->active_bits[k / 64] >> k % 64 == 0)
-                k |= 63;
-            else if (mpq_entry_matches(&segment->entries[k], active))
-                return &segment->entries[k];
-        }
-    }
-    return NULL;
 }
 
 void mpq_held_unmap(struct mpq_consumer *consumer)

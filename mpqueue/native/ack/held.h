@@ -76,13 +76,15 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
 
 struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Like mpq_entry_next(), but considers only held entries. */
-struct mpq_entry *mpq_held_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
+/* Returns the unsettled entry with the lowest seq that is at least `seq`, whether it is held or in
+ * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
+struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Releases the mappings. The entries remain until mpq_held_free(). */
+/* Releases the mappings. The entries remain until mpq_held_free(). Instead of the mutex, the caller
+ * of either function may hold the last reference to the consumer. */
 void mpq_held_unmap(struct mpq_consumer *consumer);
 void mpq_held_free(struct mpq_consumer *consumer);
 

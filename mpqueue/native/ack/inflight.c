@@ -1,5 +1,5 @@
-/* inflight.c - Basic operations on the consumer state: checks that the consumer is usable,
- * iteration over the entries, and the counters.
+/* inflight.c - Basic operations on the consumer state: checks that the consumer is usable, and
+ * the counters.
  *
  * I1. The entries change only while consumer->mutex is held. */
 #include "ack/inflight.h"
@@ -36,21 +36,6 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error)
 {
     return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
-}
-
-struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t start = consumer->record.window_start;
-    struct mpq_entry *entry = seq < start ? mpq_held_next(consumer, seq, active) : NULL;
-    if (entry != NULL)
-        return entry;
-    for (seq = mpq_max64(seq, start); seq < consumer->read_seq; seq++) {
-        entry = mpq_window_entry(consumer, seq);
-        if (entry->seq == seq && mpq_entry_matches(entry, active))
-            return entry;
-    }
-    return NULL;
 }
 
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer)

@@ -136,10 +136,6 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     return held != NULL ? held : entry;
 }
 
-/* Returns the unsettled entry with the lowest seq that is at least `seq`, or NULL. If `active` is
- * true, delayed entries are skipped. */
-struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
-
 /* Returns the heap that contains the entry. Its heap_index must not be 0. */
 static inline struct mpq_heap *mpq_heap_of(struct mpq_consumer *consumer,
                                            const struct mpq_entry *entry)

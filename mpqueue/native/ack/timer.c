@@ -128,6 +128,7 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
 
 uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return mpq_heap_key(&consumer->delays, entry) + consumer->wall_offset +
            (uint64_t)clock_step(consumer);
 }
@@ -161,6 +162,7 @@ void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
 
 uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_frame_info info;
     const struct mpq_segment *segment =
         entry->copied && !consumer->ordered ? read_header(consumer, entry, &info) : NULL;

@@ -389,7 +389,7 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
     MPQ_ASSERT_HEADER_LOCKED(queue);
     roll(queue, tail, entered, now_ns);
     tail->position = MPQ_POSITION(corrupt, 0);
-    mpq_tail_write(queue->control, tail);
+    mpq_tail_write(queue, tail);
     struct mpq_ring_entry *entry = mpq_ring_at(queue, corrupt);
     atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
@@ -447,7 +447,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
                            entered[0] != 0 && !mpq_ring_has_space(queue, claim->need_generation);
         if (stuck) {
             roll(queue, &tail, entered, now_ns);
-            mpq_tail_write(control, &tail);
+            mpq_tail_write(queue, &tail);
         }
         const bool skipped = status == MPQ_AGAIN && claim->need == MPQ_NEED_NOTHING &&
                              corrupt != 0 && claim->need_generation == corrupt &&
@@ -478,7 +478,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         if (MPQ_UNLIKELY(claim->delayed))
             mpq_atomic_max(&control->delayed_end, tail.position);
         claim->items_after = tail.items;
-        mpq_tail_write(control, &tail);
+        mpq_tail_write(queue, &tail);
         guard->claimed_state = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
         guard->claimed_count = count;
         guard->claimed = (_Atomic uint64_t *)(void *)(claim->segment->base + claim->offset);

@@ -288,6 +288,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
 void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
                       uint64_t position)
 {
+    MPQ_ASSERT_HEADER_LOCKED_OR_EXCLUSIVE(queue);
     struct mpq_dedup_ring *keys = queue->dedup;
     const uint64_t number = mpq_load(keys->count) + 1;
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);

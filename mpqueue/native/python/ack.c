@@ -155,13 +155,3 @@ PyObject *consumer_requeue(PyObject *object, PyObject *one)
         Py_RETURN_NONE;
     return error_raise_item(self->state, status, &error);
 }
-
-PyObject *item_count_attempt(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct item_object *self = (struct item_object *)object;
-    struct mpq_error error;
-    mpq_status status = role_check(self->role, &error);
-    if (status == MPQ_OK)
-        status = mpq_count_attempt(self->role->consumer, self->seq, self->token, &error);
-    return none_or_raise(self->role->state, status, &error);
-}

@@ -109,9 +109,17 @@ static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
     return bytes;
 }
 
-PyObject *item_body_copy(const struct mpq_item *item)
+static PyObject *item_body_copy(const struct mpq_item *item)
 {
     return bytes_copy(item, item->body, item->length);
+}
+
+PyObject *item_exporter(struct role *role, const struct mpq_item *item)
+{
+    const uint8_t *body;
+    /* An empty item may have no segment. */
+    struct mpq_segment *segment = item->segment ? mpq_item_view(role->consumer, item, &body) : NULL;
+    return segment ? view_new(role->state, segment, body, item->length) : item_body_copy(item);
 }
 
 static PyObject *body_view(struct consumer_object *consumer, const struct mpq_item *item)
@@ -566,6 +574,16 @@ static void typed_dealloc(PyObject *object)
 }
 
 /* ---- types ----------------------------------------------------------------------------------- */
+
+static PyObject *item_count_attempt(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct item_object *self = (struct item_object *)object;
+    struct mpq_error error;
+    mpq_status status = role_check(self->role, &error);
+    if (status == MPQ_OK)
+        status = mpq_count_attempt(self->role->consumer, self->seq, self->token, &error);
+    return none_or_raise(self->role->state, status, &error);
+}
 
 static PyMethodDef item_methods[] = {
     {"ack", FAST(item_method_ack),

@@ -405,9 +405,14 @@ PyObject *module_read_meta(PyObject *module, PyObject *path);
 PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored);
 PyObject *queue_add_encryption_key(PyObject *object, PyObject *args);
 
+/* ---- view.c */
+
+/* Returns a View of `body`. Takes over the caller's reference to `segment`, even on failure. */
+PyObject *view_new(struct state *state, struct mpq_segment *segment, const uint8_t *body,
+                   size_t length);
+
 /* ---- ack.c */
 
-PyObject *item_count_attempt(PyObject *object, PyObject *ignored);
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                        PyObject *kwnames);
 PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
@@ -536,7 +541,6 @@ extern PyType_Spec view_spec;
  * item is always copied and is created as settled. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
-PyObject *item_body_copy(const struct mpq_item *item);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */
 PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Returns true if a body that was just copied or mapped is still valid. Another thread may have

@@ -1,6 +1,6 @@
 /* view.c - The View type, which keeps a segment mapped for a zero-copy body.
  *
- * A View can outlive its item, consumer and queue. */
+ * I1. A View owns a reference to its segment, so it can outlive its item, consumer and queue. */
 #include "python/module.h"
 
 struct view_object {
@@ -9,19 +9,14 @@ struct view_object {
     Py_ssize_t length;
 };
 
-PyObject *item_exporter(struct role *role, const struct mpq_item *item)
+PyObject *view_new(struct state *state, struct mpq_segment *segment, const uint8_t *body,
+                   size_t length)
 {
-    const uint8_t *body;
-    struct mpq_segment *segment = NULL; /* an empty item may have no segment */
-    if (item->segment)
-        segment = mpq_item_view(role->consumer, item, &body);
-    if (!segment) /* Fall back to a copy, which the caller can use like a read-only view. */
-        return item_body_copy(item);
-    struct view_object *view = PyObject_New(struct view_object, role->state->view_type);
+    struct view_object *view = PyObject_New(struct view_object, state->view_type);
     if (view) {
         view->segment = segment;
         view->body = body;
-        view->length = (Py_ssize_t)item->length;
+        view->length = (Py_ssize_t)length;
     } else {
         mpq_segment_release(segment);
     }

@@ -4,12 +4,12 @@
 #include <string.h>
 
 #include "base/error.h"
+#include "shm/config.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/lock.h"
 #include "shm/member.h"
 #include "shm/meta.h"
-#include "shm/options.h"
 #include "shm/wait.h"
 
 static void apply(uint32_t given, const struct mpq_options *from, struct mpq_options *to)

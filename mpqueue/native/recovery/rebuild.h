@@ -61,6 +61,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
                        const struct mpq_rebuild_options *options, struct mpq_repair_report *report,
                        struct mpq_error *error);
 
+/* Returns a new reference to the mapping of a segment, or NULL. Sets *status and *error only if the
+ * failure has a cause other than a missing or corrupt file. */
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
                                     mpq_status *status, struct mpq_error *error);
 

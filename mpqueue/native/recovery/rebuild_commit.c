@@ -139,7 +139,7 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
                                            .first_held = r->first_held,
                                            .releases = r->releases,
                                            .totals = head->totals};
-    mpq_tail_write(control, tail);
+    mpq_tail_write(r->queue, tail);
     mpq_consumer_record_write(control, &record);
     mpq_store(control->sealed, meta->sealed);
     mpq_store(control->seq_mark, meta->seq_mark);

@@ -709,18 +709,3 @@ mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_genera
         count_missing_end(r, meta);
     return status;
 }
-
-struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
-                                    mpq_status *status, struct mpq_error *error)
-{
-    struct mpq_error local;
-    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
-    if (segment == NULL && local.status != MPQ_CORRUPT) {
-        if (error != NULL)
-            *error = local;
-        *status = local.status;
-    }
-    if (segment != NULL)
-        mpq_segment_retain(segment);
-    return segment;
-}

@@ -14,11 +14,11 @@
 
 #include "base/error.h"
 #include "base/names.h"
+#include "shm/config.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
 #include "shm/meta.h"
-#include "shm/options.h"
 #include "shm/sigbus.h"
 #include "log/flush.h"
 #include "log/frame.h"
@@ -281,7 +281,7 @@ static void skip_missing_active(struct mpq_queue *queue, const struct mpq_genera
         }
     mpq_segments_evict_all(queue);
     tail.position = MPQ_POSITION(active + 1, 0);
-    mpq_tail_write(queue->control, &tail);
+    mpq_tail_write(queue, &tail);
 }
 
 /* Quarantines preallocated segments that are no longer intact, before producers write to them. */

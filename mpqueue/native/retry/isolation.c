@@ -26,6 +26,7 @@ static bool suspect_in_flight(struct mpq_consumer *consumer)
 
 bool mpq_isolation_blocks(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_isolation *isolation = &consumer->isolation;
     return MPQ_UNLIKELY(isolation->until_ns != 0) && consumer->in_flight != 0 &&
            (isolation->waiting || suspect_in_flight(consumer)) &&

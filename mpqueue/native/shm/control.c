@@ -12,8 +12,9 @@
 #include <string.h>
 
 #include "base/error.h"
+#include "shm/config.h"
+#include "shm/file_lock.h"
 #include "shm/handle.h"
-#include "shm/options.h"
 #include "shm/sigbus.h"
 
 static uint64_t align_page(uint64_t bytes)
@@ -388,8 +389,10 @@ uint64_t mpq_tail_position(const struct mpq_control *control)
     return position;
 }
 
-void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now)
+void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now)
 {
+    MPQ_ASSERT_HEADER_LOCKED_OR_EXCLUSIVE(queue);
+    struct mpq_control *control = queue->control;
     uint64_t select = mpq_load(control->tail_select);
     uint64_t words[TAIL_WORDS] = {now->position, now->next_seq, now->items, now->bytes, 0};
     /* Make the previous update of tail_select visible before overwriting the inactive half, so that

@@ -62,7 +62,7 @@ mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error 
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
-void mpq_tail_write(struct mpq_control *control, const struct mpq_tail_snapshot *now);
+void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now);
 
 /* Returns one more than the last sequence number that was issued before `next_seq`. The result is
  * normally `next_seq` itself. It is lower at the start of an epoch, because recovery skips a range

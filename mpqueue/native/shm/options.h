@@ -1,4 +1,4 @@
-/* options.h - Validation of queue options, and their copy in the control file. */
+/* options.h - Validation of queue options. */
 #ifndef MPQ_SHM_OPTIONS_H
 #define MPQ_SHM_OPTIONS_H
 
@@ -8,8 +8,5 @@
  * MPQ_MISMATCH if the queue has a different codec, weaker durability or a smaller key_window. */
 mpq_status mpq_options_check_match(struct mpq_queue *queue, uint32_t given,
                                    const struct mpq_options *wanted, struct mpq_error *error);
-
-/* Copies the options that can change into the control file, where all members read them. */
-void mpq_config_store(struct mpq_control *control, const struct mpq_options *options);
 
 #endif

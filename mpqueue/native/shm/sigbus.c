@@ -30,8 +30,8 @@
 
 #include "base/error.h"
 #include "base/linux.h"
+#include "shm/config.h"
 #include "shm/handle.h"
-#include "shm/options.h"
 
 __thread struct mpq_guard *mpq_guard_top;
 

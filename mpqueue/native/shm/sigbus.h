@@ -5,6 +5,7 @@
 #include <assert.h>
 #include <setjmp.h>
 
+#include "shm/file_lock.h"
 #include "shm/handle.h"
 
 struct mpq_guard {
@@ -73,6 +74,11 @@ mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);
     assert(mpq_guard_top != NULL && mpq_guard_top->locked == (queue))
 #define MPQ_ASSERT_HEADER_UNLOCKED(queue)                                                          \
     assert(mpq_guard_top == NULL || mpq_guard_top->locked != (queue))
+
+/* Like MPQ_ASSERT_HEADER_LOCKED, but also accepts recovery, which has exclusive access instead. */
+#define MPQ_ASSERT_HEADER_LOCKED_OR_EXCLUSIVE(queue)                                               \
+    assert((mpq_guard_top != NULL && mpq_guard_top->locked == (queue)) ||                          \
+           (mpq_load((queue)->file_locks) & MPQ_LOCKED_EXCLUSIVE) != 0)
 
 /* Asserts that the caller holds neither queue->mutex nor the header lock. */
 #define MPQ_ASSERT_MAY_SLEEP(queue)                                                                \

@@ -5,6 +5,7 @@
 #include <signal.h>
 #include <sys/mman.h>
 
+#include "shm/file_lock.h"
 #include "shm/handle.h"
 #include "producer/dedup.h"
 
@@ -23,10 +24,13 @@ static struct {
 
 static void append(uint64_t count)
 {
+    /* No other handle is open, so the test may append without the header lock. */
+    atomic_fetch_or(&queue->file_locks, MPQ_LOCKED_EXCLUSIVE);
     for (uint64_t i = 0; i < count; i++) {
         const uint64_t seq = mpq_load(queue->dedup->count) + 1;
         mpq_dedup_append(queue, (uint64_t[2]){seq, ~seq}, seq, POSITION);
     }
+    atomic_fetch_and(&queue->file_locks, ~(uint32_t)MPQ_LOCKED_EXCLUSIVE);
 }
 
 static void on_fault(int number)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,12 @@ LAYERS = (  # lowest first
 FILES = sorted(path.relative_to(NATIVE) for path in NATIVE.rglob("*.[ch]"))
 CORE = [path for path in FILES if path.parts[0] != "python"]
 CC = ("cc", "-std=c11", "-D_GNU_SOURCE", "-O0", "-Wall", "-Werror", f"-I{NATIVE}")
+CALLBACKS = {  # The calls that close a cycle. docs/explanation/architecture.md explains each one.
+    ("log/flush_timer.c", "log/flush.c"),
+    ("ack/cursor.c", "ack/ack.c"),
+    ("queue/open.c", "queue/admin.c"),
+    ("shm/wait.c", "shm/member.c"),
+}
 LINUX_ONLY = re.compile(
     r'"/proc/|<linux/|\b(syscall|eventfd|statfs|statx|prctl|ioctl)\('
     r"|\b(F_OFD_|MADV_(DONTFORK|WIPEONFORK|POPULATE)|SI_TKILL|BUS_MCEERR)"
@@ -67,7 +74,7 @@ def test_includes_use_full_paths_and_never_point_upward() -> None:
 
 
 @pytest.mark.exhaustive
-def test_symbol_references_never_point_upward(tmp_path: Path) -> None:
+def test_symbol_references_never_point_upward_or_form_a_cycle(tmp_path: Path) -> None:
     """Includes alone cannot show this, because mpq.h declares functions of every layer."""
     need("cc", "nm")
     defined: dict[str, Path] = {}
@@ -89,6 +96,11 @@ def test_symbol_references_never_point_upward(tmp_path: Path) -> None:
         for path, symbol in edges
         if _level(defined[symbol]) > _level(path)
     ]
+    graph: TopologicalSorter[Path] = TopologicalSorter()
+    for path, symbol in edges:
+        if (str(path), str(defined[symbol])) not in CALLBACKS:
+            graph.add(path, defined[symbol])
+    graph.prepare()  # Raises CycleError.
 
 
 def test_every_core_header_compiles_on_its_own() -> None:

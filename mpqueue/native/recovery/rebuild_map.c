@@ -1,0 +1,22 @@
+/* rebuild_map.c - Map a segment for any step of a rebuild.
+ *
+ * I1. A missing or corrupt file does not fail the rebuild. Any other error does, because the file
+ *     may still contain items. */
+#include "recovery/rebuild.h"
+
+#include "log/segment.h"
+
+struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
+                                    mpq_status *status, struct mpq_error *error)
+{
+    struct mpq_error local;
+    struct mpq_segment *segment = mpq_segment_map(r->queue, generation, &local);
+    if (segment == NULL && local.status != MPQ_CORRUPT) {
+        if (error != NULL)
+            *error = local;
+        *status = local.status;
+    }
+    if (segment != NULL)
+        mpq_segment_retain(segment);
+    return segment;
+}
