@@ -268,6 +268,10 @@ class Retry(MpqueueError):
     Args:
         message: The reason for the retry, which is logged if it is not empty.
         delay: Seconds before the next run, or None to use the pool's backoff.
+
+    Raises:
+        TypeError: `message` is not a string.
+        ValueError: `delay` is not a number from 0 to 1e9.
     """
 
     def __init__(self, message: str = "", *, delay: float | None = None) -> None:

@@ -7,11 +7,12 @@ acks the item without repeating the effect.
 
 # I1  A marker is committed atomically with its effect. It is keyed by queue and item identity.
 # I2  An item is acked only after its marker has been committed.
-# I3  A marker is pruned once its item cannot be redelivered, so the item's ack must be durable. A
-#     consumer that crashes during a move leaves both the item and its copy. Unless the item was put
-#     after the inbox was created, all items that were queued at its ack must thus be settled too.
-#     Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#     instead kept for `keep` seconds and until their item is known to be settled.
+# I3  A marker is pruned only when its item cannot be delivered again:
+#     - The item's ack must be durable.
+#     - If the item was moved, or is older than the inbox, a crash may have left a copy of it. All
+#       items that were in the queue at the time of the ack must then be settled too.
+#     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
+#       kept for `keep` seconds and until their item is known to be settled.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial.
 
@@ -197,7 +198,7 @@ class Inbox:
 
     def _insert_marker(self, item: Item[Any]) -> bool:
         # Ids are reused after the queue's files are rolled back. A marker is never older than its
-        # item, so an older one belongs to a previous holder of the id and is replaced.
+        # item, so an older marker is from an earlier item with this id. Replace it.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
             f"INSERT INTO {self._table} AS mark (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
@@ -267,8 +268,8 @@ class Inbox:
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
-        # One slow or delayed item keeps the floor from advancing. Markers that need not wait for
-        # it get a bound of 0, so that they do not accumulate in the meantime.
+        # A marker is deleted once the floor reaches its `settled_below`. One slow item can stop the
+        # floor for a long time, so the markers of items that cannot have a copy get the value 0.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked

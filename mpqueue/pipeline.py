@@ -79,6 +79,13 @@ def put(
         TypeError: The destination is not a `Queue`.
         ValueError: This delivery of `item` has already put the same `part` into `queue`.
         MpqueueError: The put or the flush failed.
+
+    Example:
+        ::
+
+            for number, line in enumerate(item.body.splitlines()):
+                pipeline.put(item, lines, line, part=str(number))
+            item.ack()
     """
     if not isinstance(queue, Queue):
         raise TypeError(
@@ -134,6 +141,12 @@ def forward(
     Raises:
         TypeError: The destination is not a `Queue`.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
+
+    Example:
+        ::
+
+            for item in consumer:
+                pipeline.forward(item, bills, make_bill(item.value))
     """
     put(item, queue, body, part="", headers=headers, timeout=timeout)
     item.ack()

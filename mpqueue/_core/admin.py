@@ -75,6 +75,11 @@ def repair(path: Path, *, dry_run: bool = False) -> Repair:
         QueueInUse: A process has the queue open.
         NotAQueue: There is no queue at `path`.
         FormatError: The format is too new, or ``meta`` is unreadable and was not restored.
+
+    Example:
+        ::
+
+            print(mpqueue.repair("spool", dry_run=True).lost_items)
     """
     from mpqueue._core.salvage import restore_meta
 
@@ -109,6 +114,11 @@ def backup(path: Path, destination: Path) -> Backup:
         FileExistsError: `destination` is not empty, is inside the queue, or is being written by
             another backup.
         OSError: A file could not be read or written.
+
+    Example:
+        ::
+
+            mpqueue.backup("spool", "/backups/spool-monday")
     """
     from mpqueue._core.backup import create_backup
 

@@ -5,7 +5,7 @@ log, and locks the segments that were added meanwhile. The consumer can delete a
 which stays readable through the open descriptor, but cannot reuse the file.
 
 The consumer keeps changing marks while the segments are copied. A held item that it settles gets a
-release number above the one in the snapshot, so the item is still held in the copy.
+mark number above the one in the snapshot, so the item is still held in the copy.
 
 `control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
 never share an ID with items of the original.
@@ -226,7 +226,7 @@ class _Snapshot:
         _sync(target)
 
     def _clear_detached(self, generation: int, out: int) -> None:
-        """Undo in a segment's copy that the consumer detached the segment after the snapshot.
+        """Clear the `detached` flag in a segment's copy if it was set after the snapshot.
 
         If the copy lost its cursor, the segment's items would otherwise count as settled.
         """
@@ -240,7 +240,7 @@ class _Snapshot:
     def _mark_attempts(
         self, target: Path, generation: int, out: int, attempts: dict[int, int]
     ) -> None:
-        """Move the attempts that only `control` stores from `attempts` into a segment's copy."""
+        """Write attempt counts into a segment's copy as marks, because `control` is not copied."""
         window, offset = layout.position_parts(self._control.consumer["window_position"])
         start = max(offset if generation == window else 0, layout.SEGMENT_FIRST)
         last = max(attempts)
@@ -310,7 +310,7 @@ class _Snapshot:
             "written_at": time.time_ns(),
             "totals": layout.TOTALS.pack(control.totals),
             "held_items": acks.held_items,
-            "releases": acks.releases,
+            "settled_marks": acks.settled_marks,
             "window": 8 * len(bitmap),
             # Recovery uses this count to report missing items as lost. Set it only if segments are
             # missing, because items acked during the snapshot would also be reported.
@@ -335,8 +335,8 @@ def _open_locked(path: Path) -> int | None:
     lock = struct.pack("hhqqi", fcntl.F_RDLCK, os.SEEK_SET, layout.BYTE_VIEWS, 1, 0)
     try:
         fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, lock + bytes(-len(lock) % 8))
-        # A file loses its name before it is reused or emptied, so the lock came in time if the
-        # name still exists.
+        # The consumer unlinks or renames a file before it reuses or empties it. If the name still
+        # exists, the locked file is therefore intact.
         os.lstat(path)
     except (BlockingIOError, FileNotFoundError):
         os.close(descriptor)

@@ -81,7 +81,7 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
 
         Args:
             n: The maximum number of items.
-            max_bytes: The maximum total size of the bodies. Only the first item may exceed it.
+            max_bytes: The maximum total size of the bodies in bytes. The first item may exceed it.
             linger: The number of seconds to wait for more items after the first one.
             timeout: The number of seconds to wait for the first item, or None for no limit.
 
@@ -91,6 +91,12 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
         Raises:
             TypeError: The queue is encrypted and was not opened with `raw=True`.
             ValueError: `n` or `max_bytes` is less than 1.
+
+        Example:
+            ::
+
+                with consumer.reserve_buffer(1000) as batch:
+                    output.writelines(batch)
         """
         if self.queue._cipher is not None and self.queue._decode is not None:
             raise TypeError(

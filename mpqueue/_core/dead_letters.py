@@ -39,7 +39,7 @@ T = TypeVar("T", default=bytes)
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
 PARKED = "parked"
-"""The reason that marks a parked item. Sweeps do not delete such items."""
+"""The `reason` of a parked item. `DeadLetters.sweep()` does not delete such items."""
 
 
 @dataclass(frozen=True, kw_only=True)

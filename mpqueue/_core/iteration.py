@@ -25,7 +25,8 @@ T = TypeVar("T", default=bytes)
 __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 
 _CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
-_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put or a suspect.
+# How long drain() waits for an unfinished put, or for an item that is retried in isolation.
+_DRAIN_TIMEOUT_S = 1.0
 _DRAIN_POLL_S = 0.002
 
 

@@ -124,6 +124,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         NoSpace: The disk is full.
         ValueError: An option is out of range, the segments cannot hold `max_bytes`, or the codec is
             unknown.
+        TypeError: An argument has the wrong type.
         ImportError: The codec's library is not installed.
         OSError: A file could not be opened.
 

@@ -41,8 +41,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The first and the latest monotonic time at which _put_blocked() found a put waiting for space
-    # that only the put's own thread could free.
+    # When _put_blocked() first and last saw a put that waits for space which only its own thread
+    # could free. Both are monotonic times.
     _self_blocked = (0.0, 0.0)
 
     if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Detect that a call is made while an exception ends the caller's work, as in a `finally` block."""
+"""Detect that a call is made while an exception is propagating, as in a `finally` block."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS",
 
 
 class Unwinding(NamedTuple):
-    """An exception that ends some work, and the thread in which it was raised."""
+    """A propagating exception, and the thread in which it was raised."""
 
     error: BaseException
     thread: int
@@ -96,7 +96,7 @@ class _Forwarding:
 
 
 def forwarding(method: F) -> F:
-    """Make `current()` in a method also report the exception from when the method was looked up.
+    """Let `current()` in a method also see the exception that was active at the method's lookup.
 
     In `finally: await asyncio.to_thread(q.task_done)`, only the lookup runs in the canceled task.
     """

@@ -238,7 +238,7 @@ CURSOR_SLOT = Layout(
     "durable_position:Q epoch:Q written_at:Q totals:64s delivered_items:Q redelivered_items:Q "
     "nacked_items:Q loss_events:Q attempts_count:I window:I claimed_items:Q "
     "claimed_bytes:Q durable_items:Q recoveries:Q lost_segments:Q full_items:Q "
-    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q held_items:Q releases:Q "
+    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q held_items:Q settled_marks:Q "
     "reserved:27Q hash:Q",
 )
 
@@ -252,7 +252,7 @@ CONSUMER_RECORD = Layout(
     "mpq_consumer_record",
     128,
     "window_start:Q window_position:Q word_index:Q word_value:Q held_items:Q first_held:Q "
-    "releases:Q totals:8Q check:Q",
+    "settled_marks:Q totals:8Q check:Q",
 )
 WINDOW_WORD = Layout("mpq_window_word", 16, "value:Q complement:Q")
 

@@ -25,7 +25,7 @@ class Mark(NamedTuple):
 
     attempts: int = 0
     due: int = 0
-    release: int = 0
+    number: int = 0
 
 
 def _check_bits(payload: int) -> int:
@@ -48,14 +48,14 @@ def decode(state: int) -> Mark | None:
     if code == layout.MARK_DELAYED or state >> 8 & 0xF != _check_bits(payload):
         return Mark()
     if code == layout.MARK_SETTLED:
-        return Mark(release=payload)
+        return Mark(number=payload)
     units = payload >> ATTEMPTS_BITS
     return Mark(payload & 0xFFFF, units << layout.MARK_DUE_SHIFT if units > 1 else 0)
 
 
-def is_held(state: int, releases: int) -> bool:
-    """Return whether an item below the window start is held, given the committed release number."""
+def is_held(state: int, settled_marks: int) -> bool:
+    """Return whether an item below the window start is held, given the committed mark number."""
     code = CODE_OF_BYTE[state & 0xFF]
     if code != layout.MARK_SETTLED:
         return code != 0
-    return (decode(state) or Mark()).release > releases
+    return (decode(state) or Mark()).number > settled_marks

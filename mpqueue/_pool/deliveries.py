@@ -35,7 +35,7 @@ _POSTPONE_S = 1.0
 
 
 def describe(items: Items) -> str:
-    """Name one item, or a series of items, in a message."""
+    """Return the text that identifies one item, or a series of items, in a message."""
     first = item_name(items[0].id)
     if len(items) == 1:
         return f"item {first}"

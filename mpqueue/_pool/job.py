@@ -39,6 +39,12 @@ def current_job() -> Job:
 
     Raises:
         RuntimeError: This process is not running the handler of a `WorkerPool`.
+
+    Example:
+        ::
+
+            def charge(order):
+                payments.charge(order, idempotency_key=mpqueue.current_job().id)
     """
     if (record := running) is None:
         raise RuntimeError("no job is running; call current_job() from the handler of a WorkerPool")

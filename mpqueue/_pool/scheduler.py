@@ -6,8 +6,9 @@ started return to the queue, where any worker can get them. From then on the wor
 job, whose timeout the supervisor can measure.
 
 Invariants:
-    An item is acked only after its worker has moved on without reporting a failure.
-    A delivery counts as an attempt only if its job is alone in its batch or is known to have run.
+    An item is acked only after its worker has finished the job without reporting a failure.
+    A delivery counts as an attempt only if its job is the only one in its batch, or is known to
+    have run.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class Scheduler(Supervisor):
         if len(self._workers) < self._staffing.processes and not self.stopping:
             return 0.0
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
-        quits = (worker.quit_by for worker in self._workers if not worker.cancelled)
+        quits = (worker.quit_by for worker in self._workers if not worker.canceled)
         return min(super().next_deadline(), math.inf, *recalls, *quits)
 
     # ---- distributing jobs
@@ -145,7 +146,7 @@ class Scheduler(Supervisor):
             if worker.idle and worker.tasks_left <= 0:
                 worker.quit(QUIT_SECONDS)
             elif now >= worker.quit_by:
-                worker.cancelled = True
+                worker.canceled = True
                 worker.signal(signal.SIGKILL)
         # Start one process per step, so that deadlines are met while many are being replaced.
         if len(self._workers) < self._staffing.processes and not self.stopping:
@@ -205,7 +206,7 @@ class Scheduler(Supervisor):
             self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
 
     def _remove(self, worker: Worker) -> None:
-        """Reap a worker. A job that it was running fails, unless the job was cancelled."""
+        """Reap a worker. A job that it was running fails, unless the job was canceled."""
         self._workers.remove(worker)
         with contextlib.closing(worker):
             code = worker.reap()
@@ -213,7 +214,7 @@ class Scheduler(Supervisor):
             cause = self.describe_exit(worker, code)
             if worker.working:
                 self._recall(worker)
-                if worker.cancelled:
+                if worker.canceled:
                     self.deliveries.release(worker.items)
                 elif worker.items:
                     cause = cause if worker.timed_out else f"the worker process died ({cause})"

@@ -43,7 +43,7 @@ class Child(ABC):
     """The monotonic time at which to send the next SIGTERM or SIGKILL."""
     timed_out = False
     """Whether the process is being terminated because its job exceeded the timeout."""
-    cancelled = False
+    canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
 
     @abstractmethod
@@ -200,11 +200,11 @@ class Supervisor(ABC):
         """Kill the running jobs. Their items will be released without counting an attempt."""
         for child in self.busy():
             if not child.has_exited():
-                child.cancelled = True
+                child.canceled = True
                 child.signal(signal.SIGKILL)
 
     def describe_exit(self, child: Child, code: int) -> str:
-        """Explain an exit status, or the negated number of a fatal signal."""
+        """Describe how a process ended. A negative status is the number of a fatal signal."""
         if child.timed_out and self.policy.timeout is not None:
             return f"took longer than {human_time(self.policy.timeout)}"
         if code >= 0:
@@ -230,7 +230,7 @@ class Supervisor(ABC):
         if grace_is_over:
             self._grace_ends = math.inf
         for child in self.busy():
-            terminating = child.timed_out or child.cancelled
+            terminating = child.timed_out or child.canceled
             overdue = child.deadline <= now
             if not (overdue or (grace_is_over and not terminating)) or child.has_exited():
                 continue
@@ -238,4 +238,4 @@ class Supervisor(ABC):
             child.signal(signal.SIGKILL if kill else signal.SIGTERM)
             child.deadline = math.inf if kill else now + self.policy.kill_after
             if not terminating:
-                child.timed_out, child.cancelled = overdue, not overdue
+                child.timed_out, child.canceled = overdue, not overdue

@@ -57,7 +57,7 @@ class Worker(Child):
     @property
     def idle(self) -> bool:
         """Whether the process is waiting for a batch."""
-        ending = self.timed_out or self.cancelled or self.quit_by < math.inf
+        ending = self.timed_out or self.canceled or self.quit_by < math.inf
         return self.ready and not (self.working or ending)
 
     def send(self, items: list[Item[Any]]) -> None:

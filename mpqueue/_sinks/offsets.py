@@ -29,7 +29,7 @@ _NO_OFFSET: Offset = (0, 0)
 
 
 class Offsets:
-    """Compute items' sink offsets. A moved item's epoch is read from the segment files."""
+    """Compute the sink offsets of items. A moved item's epoch is read from the segment files."""
 
     def __init__(self, queue: Queue[Any]) -> None:
         self._queue = queue
@@ -102,7 +102,7 @@ class Sequencer:
         self._last = last or _NO_OFFSET
 
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
-        """Return the reserved items that the sink can take now. The others are delivered again."""
+        """Return the reserved items that can be sent now, and return the others to the queue."""
         if any(map(_EXTENSION, items)) and any(map(_is_delayed, items)):
             items = [item for item in items if self._admit(item)]
         elif items:
@@ -118,7 +118,8 @@ class Sequencer:
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:
-                # That duplicate is preferable to a full queue that cannot be drained.
+                # There is no space for the move. Unless a later item has been sent, send this one
+                # from its current position. A duplicate is better than a queue that never drains.
                 if offset <= self._last:
                     self._postpone(item, error)
                     return False

@@ -98,7 +98,7 @@ class Descriptor:
         return not self.closed and _identify(self._fd) != self._identity
 
     def fileno(self) -> int:
-        """Return the descriptor's number, or raise OSError if it is closed or lost."""
+        """Return the descriptor's number, or raise OSError if any code has closed it."""
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"
             text = f"the file was closed{who}; open it again"
@@ -106,7 +106,7 @@ class Descriptor:
         return self._fd
 
     def close(self) -> None:
-        """Close the descriptor unless it is lost. Idempotent."""
+        """Close the descriptor unless other code has already closed it. Idempotent."""
         self._closer()
 
 

@@ -193,7 +193,7 @@ class AsyncConsumer(Generic[T]):
 
         Args:
             n: The maximum number of items.
-            max_bytes: The maximum total size of the bodies. The first item may exceed it.
+            max_bytes: The maximum total size of the bodies in bytes. The first item may exceed it.
             timeout: Seconds to wait for the first item, or None to wait indefinitely.
 
         Returns:
@@ -439,8 +439,8 @@ class _Items(LoopState[T]):
 
 
 def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
-    """Close a consumer in a worker thread, which cannot see why the event loop is closing it."""
-    # close() refunds the attempts of the items in flight if it runs while an exit is handled.
+    """Close a consumer in a worker thread, and pass on whether the cause is a shutdown."""
+    # While SystemExit is propagating, close() counts no attempt for the items in flight.
     with contextlib.suppress(SystemExit):
         try:
             if shutdown.is_set():

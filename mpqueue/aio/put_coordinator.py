@@ -2,7 +2,7 @@
 
 After writing its item, a put may receive a ticket, which is a number that identifies the disk work
 that it must wait for. Each event loop gets its own coordinator, so a put that was abandoned when
-its loop closed cannot hold up the puts of a later loop.
+its loop closed cannot block the puts of a later loop.
 """
 
 from __future__ import annotations

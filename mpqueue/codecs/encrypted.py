@@ -146,7 +146,7 @@ class Aes(Base, Generic[T]):
 
 
 class _Session:
-    """A derived key that encrypts up to SESSION items, and their header up to the nonce."""
+    """A derived key for up to SESSION items, and the header bytes that those items share."""
 
     def __init__(self, pid: int, head: bytes, cipher: Any) -> None:
         self.pid = pid

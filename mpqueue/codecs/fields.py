@@ -1,6 +1,6 @@
-"""Encrypt dedup keys and failure reasons, which often contain data from the item's body.
+"""Encrypt deduplication keys and failure reasons, which often contain data from the item's body.
 
-Dedup keys use AES-SIV, which is deterministic, so the core can compare them without decrypting.
+The keys use AES-SIV, which is deterministic, so the C core can compare them without decrypting.
 Their encryption key comes from `KeyRing.dedup_secret` and does not change on rotation.
 
 Reasons are encrypted like bodies and stored as text, because the core expects UTF-8 without NUL.
@@ -26,7 +26,7 @@ _FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
 
 
 class FieldCipher:
-    """Encrypts and decrypts the dedup keys and failure reasons of one queue. Thread-safe."""
+    """Encrypts and decrypts the deduplication keys and failure reasons of a queue. Thread-safe."""
 
     def __init__(self, ring: KeyRing, record: KeyRecord) -> None:
         """Derive the ciphers. The encryption keys must have been checked against `record`."""
@@ -38,11 +38,11 @@ class FieldCipher:
         self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, record[0])
 
     def encrypt_key(self, key: bytes) -> bytes:
-        """Return the stored form of a dedup key, which is 16 bytes longer."""
+        """Return the stored form of a deduplication key, which is 16 bytes longer."""
         return bytes(self._dedup.encrypt(key, None))
 
     def decrypt_key(self, stored: bytes) -> bytes | None:
-        """Return the dedup key, or None if `stored` is not authentic."""
+        """Return the deduplication key, or None if `stored` is not authentic."""
         try:
             return bytes(self._dedup.decrypt(stored, None))
         except (self._invalid, ValueError):

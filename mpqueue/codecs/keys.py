@@ -26,7 +26,7 @@ from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch
 
 KeyRecord = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
-"""A queue's UUID, codec name, (key ID, check value) pairs from oldest, and dedup mask."""
+"""A queue's UUID, codec name, (key ID, check value) pairs with the oldest first, and dedup mask."""
 
 KEY_BYTES = 32
 ID_MAX = (1 << 32) - 1
@@ -113,7 +113,7 @@ class KeyRing(_Unpicklable):
         return bytes(self._masked(self.dedup_secret(record), self.current, record[0]))
 
     def dedup_key(self, record: KeyRecord) -> _Secret:
-        """Return the AES-SIV key that encrypts the queue's dedup keys."""
+        """Return the AES-SIV key that encrypts the queue's deduplication keys."""
         kdf = self._hkdf(self._hashes.SHA256(), 2 * KEY_BYTES, None, b"mpqueue aes-256-siv 1")
         return _Secret(kdf.derive(self.dedup_secret(record)))
 

@@ -178,7 +178,7 @@ def _create_directory(path: str) -> None:
     parent = os.path.dirname(os.path.abspath(path))
     with contextlib.suppress(FileExistsError):
         os.mkdir(path)
-        if os.geteuid() == 0:  # As for a queue, root must not lock out the owner of the parent.
+        if os.geteuid() == 0:  # If root creates the directory, give it to the owner of the parent.
             owner = os.stat(parent)
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
     # Flush the parent even if the directory existed, because another process may have created it

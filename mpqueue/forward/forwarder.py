@@ -66,6 +66,12 @@ class Forwarder:
 
     Raises:
         ValueError: An argument is invalid, or the queue must be opened with `raw=True`.
+
+    Example:
+        ::
+
+            with mpqueue.Queue("spool", raw=True) as queue:
+                Forwarder(queue, open_sink("redis://broker/0")).run()
     """
 
     sent: int = 0

@@ -43,6 +43,12 @@ class QueueHandler(logging.handlers.QueueHandler):
         TypeError: Options were given with an open queue.
         ValueError: `timeout` is negative, or the queue's codec cannot store bytes.
         MpqueueError: The queue cannot be opened.
+
+    Example:
+        ::
+
+            handler = mpqueue.logging.QueueHandler("spool", durability="interval")
+            logging.getLogger().addHandler(handler)
     """
 
     queue: Any

@@ -37,7 +37,7 @@ _WRITING_METHODS = ("handle", "emit", "flush")
 
 
 class _AsynchronousMethod(TypeError):
-    """A method returns a coroutine, so it would never write the record."""
+    """A handler's method returned a coroutine, which the listener cannot await."""
 
     def __init__(self, owner: object, name: str) -> None:
         super().__init__(

@@ -19,18 +19,18 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """Which items are settled. Below the window start, an item is settled unless it is held.
+    """The ack state of a queue. Below the window start, an item is settled unless it is held.
 
     Attributes:
         window_start: The first sequence number in the ack window.
         window_position: The position of that item's frame.
-        held_items: The number of held items, or None if only the marks can tell.
-        releases: The committed release number. An item whose mark has a higher one is still held.
+        held_items: The number of held items, or None if the count is lost.
+        settled_marks: The committed mark number. An item whose mark has a higher one is still held.
     """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
         """Combine both sources. Pass None for `control` if that file is not current."""
-        self.window_start = self.window_position = self.releases = 0
+        self.window_start = self.window_position = self.settled_marks = 0
         self.held_items: int | None = 0
         self._words: dict[int, int] = {}
         self._attempts: dict[int, int] = {}
@@ -48,12 +48,12 @@ class Acks:
     def rely_on_marks(self, window_start: int, window_position: int) -> None:
         """Set the window start of a queue without a cursor, and let every mark take effect."""
         self.window_start, self.window_position = window_start, window_position
-        self.held_items, self.releases = None, layout.MASK64
+        self.held_items, self.settled_marks = None, layout.MASK64
 
     def settled(self, seq: int, state: int) -> bool:
         """Return whether an item is settled, given the state word of its frame."""
         if seq < self.window_start:
-            return self.held_items == 0 or not mark.is_held(state, self.releases)
+            return self.held_items == 0 or not mark.is_held(state, self.settled_marks)
         return self.passed(seq)
 
     def passed(self, seq: int) -> bool:
@@ -104,7 +104,7 @@ class Acks:
 
     def _load_record(self, record: Mapping[str, int]) -> None:
         self.window_start, self.window_position = record["window_start"], record["window_position"]
-        self.held_items, self.releases = record["held_items"], record["releases"]
+        self.held_items, self.settled_marks = record["held_items"], record["settled_marks"]
 
     def _load_bitmap(self, cursor: Cursor) -> None:
         first = cursor.window_start >> 5

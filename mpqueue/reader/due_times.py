@@ -2,7 +2,8 @@
 
 A loop in Python needs seconds for a million frames, which is too slow for monitoring. This module
 instead treats every aligned offset of a chunk as a possible frame and selects the real ones with
-array operations. A header's checksum depends on its offset, so nothing else can pass for a frame.
+array operations. A header's checksum depends on its offset, so other data is not mistaken for a
+frame.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def _is_unsettled(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array
     low = states.astype(numpy.uint8)
     marks, codes = _MARKS[low], _CODES[low]
     held = (marks != 0) & (marks != layout.MARK_SETTLED)
-    held |= _payloads(states, layout.MARK_SETTLED) > acks.releases
+    held |= _payloads(states, layout.MARK_SETTLED) > acks.settled_marks
     bits = numpy.unpackbits(numpy.frombuffer(acks.bitmap() + b"\0", numpy.uint8), bitorder="little")
     index = numpy.minimum(seqs - uint64(acks.window_start & ~31), len(bits) - 1)
     unsettled: Array = numpy.where(seqs < acks.window_start, held, bits[index] == 0)

@@ -106,7 +106,7 @@ class Cursor(NamedTuple):
     claimed_items: int
     durable_items: int
     held_items: int
-    releases: int
+    settled_marks: int
 
 
 xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest

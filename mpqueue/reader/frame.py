@@ -65,11 +65,11 @@ class Frame(NamedTuple):
     def still_unsettled(self, before: Acks, after: Acks) -> int:
         """Return the number of unreadable items that a running consumer has not settled since.
 
-        The consumer may have reclaimed the frame, so its mark cannot be read again. Each settled
-        held item has a release number, though, so the releases since `before` bound their number.
+        The consumer may have reclaimed the frame, so its mark cannot be read again. Instead, assume
+        that every held item that was settled since `before` was one of the unreadable items.
         """
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
-            return max(0, self.unsettled(before) - (after.releases - before.releases))
+            return max(0, self.unsettled(before) - (after.settled_marks - before.settled_marks))
         return after.unsettled(self.seq, self.span)
 
 

@@ -38,8 +38,10 @@ def run(args: argparse.Namespace) -> int:
         if os.path.lexists(os.path.join(dead, "meta")) and (letters := _depth(dead)):
             contents.append(count(letters, "dead letter"))
         if contents:
-            held = " and ".join(contents)
-            raise exit_codes.UsageError(f"{args.path} holds {held}; pass --yes to delete it anyway")
+            summary = " and ".join(contents)
+            raise exit_codes.UsageError(
+                f"{args.path} holds {summary}; pass --yes to delete it anyway"
+            )
     mpqueue.destroy(args.path)
     return exit_codes.OK
 

@@ -23,8 +23,10 @@ def run(args: argparse.Namespace) -> int:
     """Durably discard the items without prompting. A queue that is not empty requires --yes."""
     with queues.open_raw(args.path) as queue:
         if not args.yes and (depth := len(queue)):
-            held = count(depth, "item")
-            raise exit_codes.UsageError(f"{args.path} holds {held}; pass --yes to purge it anyway")
+            summary = count(depth, "item")
+            raise exit_codes.UsageError(
+                f"{args.path} holds {summary}; pass --yes to purge it anyway"
+            )
         # Without --yes, an item that was put after the check above must not be discarded.
         discarded = queue.purge() if args.yes else 0
         output.report(f"{queue.path}: discarded {count(discarded, 'item')}")

@@ -44,7 +44,7 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* If an item cannot be held now, the window waits, and a later commit tries again. */
+    /* If an item cannot be made a held item, the window start stays there until a later commit. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
@@ -56,7 +56,7 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
         atomic_thread_fence(memory_order_seq_cst);
         mpq_wake(queue, &control->space_event, &control->space_waiting);
     }
-    if (consumer->isolation.held_back || mpq_drained(consumer))
+    if (consumer->isolation.blocking || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);
     mpq_cursor_writer_notify(consumer);
 }
@@ -268,21 +268,6 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     mpq_settle_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return MPQ_OK;
-}
-
-mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                             struct mpq_error *error)
-{
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_SKIP);
-        mpq_settle_commit(consumer);
-    } else {
-        status = MPQ_STALE;
-    }
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }
 
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer)

@@ -3,7 +3,7 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if the item itself is responsible for the outcome: the item was nacked,
+ * An attempt is confirmed if no other item can have caused it to fail: the item was nacked,
  * its lease expired, the consumer was closed, or nothing else was in flight. If the consumer dies
  * with several items in flight, their attempts remain unconfirmed (see retry/isolation.c).
  *
@@ -82,16 +82,16 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
-/* Returns true if this is a suspect's last chance. Such an attempt is confirmed even if other items
- * are in flight, so that a slow item cannot crash the consumer forever. */
+/* Returns true if this is the last extra attempt that a suspect gets. Such an attempt is confirmed
+ * even if other items are in flight, so that a slow item cannot crash the consumer forever. */
 static bool is_last_chance(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     return entry->seq == consumer->isolation.seq &&
            entry->attempts >= mpq_attempts_limit(consumer) + MPQ_ISOLATION_ATTEMPTS;
 }
 
-/* Withdraws the confirmation of the item that was alone in flight, because another item has joined
- * it. */
+/* Call this when a second item is delivered. The first item's attempt becomes unconfirmed, because
+ * either item could now cause a crash. */
 static void end_alone(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
@@ -121,7 +121,7 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
 void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->alone != 0) /* The item can crash the consumer before its attempt is counted. */
+    if (consumer->alone != 0) /* Even an uncounted delivery can crash the consumer. */
         end_alone(consumer);
     if (entry->seq == consumer->isolation.seq)
         consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */

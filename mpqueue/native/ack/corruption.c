@@ -23,7 +23,7 @@ static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t o
 {
     if (generation == 0) /* See held_load.c. */
         mpq_fail(error, MPQ_CORRUPT,
-                 "%s: a segment with held items is missing or corrupt: %llu item(s) lost. "
+                 "%s: a segment with unacked items is missing or corrupt: %llu item(s) lost. "
                  "The next read continues with the following item",
                  queue->path, (unsigned long long)items);
     else

@@ -154,7 +154,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         if (rc != 0)
             continue;
-        consumer->slot_releases[i] = head->releases;
+        consumer->slot_settled_marks[i] = head->settled_marks;
         consumer->slot_position[i] = head->window_position;
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
@@ -229,7 +229,7 @@ static void snapshot(struct mpq_consumer *consumer)
     head->moved_items = mpq_load(control->moved_items);
     consumer->cursor_activity = activity_count(control);
     head->held_items = record->held_items;
-    head->releases = record->releases;
+    head->settled_marks = record->settled_marks;
     fill_bitmap(queue, head);
 }
 
@@ -310,7 +310,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->cursor_number = head->number;
     consumer->moves_flushed = head->moved_items;
     consumer->cursor_next = 1 - slot;
-    consumer->slot_releases[slot] = head->releases;
+    consumer->slot_settled_marks[slot] = head->settled_marks;
     consumer->slot_position[slot] = head->window_position;
     mpq_counter_add(queue->control->cursor_writes, 1);
     return MPQ_OK;
@@ -358,7 +358,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     /* Write the other slot too if that allows a segment to be reclaimed. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
-         consumer->slot_releases[0] != consumer->slot_releases[1]))
+         consumer->slot_settled_marks[0] != consumer->slot_settled_marks[1]))
         status = mpq_cursor_write(consumer, error);
     return status;
 }

@@ -1,17 +1,17 @@
 /* held.c - Track the items that the ack window has passed although they are not settled.
  *
  * The ack window has a fixed size, so it cannot wait for an item that is slow, delayed or failing.
- * Such an item gets a mark in its own frame, and its entry moves here. The item is not copied and
- * needs no disk space, so holding it works even if the queue or the disk is full. Below the window
- * start, an item is settled unless its mark says that it is held.
+ * Such an item gets a mark in its own frame, and its entry moves to consumer->held. The item is not
+ * copied and needs no disk space, so holding it works even if the queue or the disk is full. Below
+ * the window start, an item is settled unless its mark says that it is held.
  *
- * Settling a marked item stores a mark with the next release number. The mark takes effect only
- * when the consumer record or cursor slot in use has counted that release. The marks, the count of
- * held items and the totals therefore agree after any crash.
+ * Settling a marked item stores a settled mark. Such marks are numbered consecutively, and each
+ * takes effect only when `settled_marks` in the consumer record or cursor slot reaches its number.
+ * The marks, the count of held items and the totals therefore agree after any crash.
  *
  * I1. A mark is stored before the consumer record that depends on it is committed.
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
- * I3. record.held_items is the number of unsettled entries here. If a new consumer finds fewer held
+ * I3. record.held_items is the number of unsettled held entries. If a new consumer finds fewer held
  *     items, it reports the difference as lost (see held_load.c).
  * I4. Every marked entry has a segment record with a mapping, so updating a mark cannot fail.
  *
@@ -172,14 +172,14 @@ void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t m
 
 void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position)
 {
-    mpq_held_write(consumer, position, mpq_mark_settled(consumer->record.releases + 1));
-    mpq_held_segment(consumer, MPQ_POSITION_GEN(position))->last_release =
-        ++consumer->record.releases;
+    mpq_held_write(consumer, position, mpq_mark_settled(consumer->record.settled_marks + 1));
+    mpq_held_segment(consumer, MPQ_POSITION_GEN(position))->last_mark_number =
+        ++consumer->record.settled_marks;
     consumer->record_changed = consumer->cursor_dirty = true;
 }
 
-/* Takes the unsynced range of the first segment from *generation on that has one. Returns a
- * reference to its mapping, or NULL if there is no such segment. */
+/* Finds the first segment at or after *generation that has unsynced marks, and moves their byte
+ * range to the caller. Returns a reference to its mapping, or NULL if there is no such segment. */
 static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *generation,
                                       uint64_t *from, uint64_t *to)
 {
@@ -206,8 +206,8 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* The marks of delayed puts count too. If an unfinished batch became a gap, the disk may still
-     * have the marks that its producer had published. */
+    /* Also sync the marks that producers wrote for delayed puts. If such a put was abandoned, its
+     * frames are gaps in memory, but the disk may still show them as held items. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =

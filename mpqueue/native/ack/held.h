@@ -18,7 +18,7 @@ struct mpq_held_segment { /* a segment that has marks */
     uint32_t words_capacity;
     uint64_t bytes; /* total extent of the unsettled entries */
     uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
-    uint64_t last_release; /* the highest release number in this segment */
+    uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 */
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
 };
@@ -32,15 +32,15 @@ struct mpq_held {
     uint32_t reads; /* uses of the mappings since their pages were last released */
     bool disk_short; /* See mpq_held_check_disk(). */
     bool emptied; /* A segment below the ack window has lost its last held item. */
-    bool unfreed; /* Reclamation had to leave such a segment in place. */
+    bool unfreed; /* A segment without held items has not been freed yet. */
 };
 
 /* Returns the record of a segment, or NULL. The pointer is valid until a record is added or
  * removed. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` is the seq of
- * any item in the segment, or if it has none, of any item up to the next segment. */
+/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` orders the
+ * records: it must be above the seqs of earlier segments, and not above those of later ones. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
@@ -63,11 +63,11 @@ void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segm
 /* Stores a mark in the frame at `position`. Its segment must have a record. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
-/* Stores a mark with the next release number. The next commit makes it take effect. */
+/* Stores a mark with the next mark number. The next commit makes it take effect. */
 void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position);
 
-/* Moves a marked entry here. Its seq must be higher than that of every held entry. Returns the new
- * location of the entry, or NULL if out of memory. */
+/* Moves a marked entry from the ack window to its segment's record. Its seq must be higher than
+ * that of every held entry. Returns the new location of the entry, or NULL if out of memory. */
 struct mpq_entry *mpq_held_add(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Updates the counts after the state of a held entry has changed from `before`. */

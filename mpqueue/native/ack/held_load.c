@@ -1,7 +1,7 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. A release that the consumer record has not counted is undone before any new one is counted.
+ * I1. A settled mark that was never committed is undone before its number is used again.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
  * I3. Each held item that the record counts is either found or reported as lost. */
@@ -68,11 +68,11 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
             header->seq >= consumer->record.window_start)
             continue;
         mpq_held_dirty(consumer, segment, position);
-        if (!mpq_mark_is_held(header->state, consumer->record.releases)) {
-            segment->last_release = mpq_max64(segment->last_release, mark.release);
+        if (!mpq_mark_is_held(header->state, consumer->record.settled_marks)) {
+            segment->last_mark_number = mpq_max64(segment->last_mark_number, mark.number);
             continue;
         }
-        if (mark.release != 0)
+        if (mark.number != 0)
             mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
         struct mpq_scan_result item = {.segment = segment->mapping,
                                        .offset = iter.offset,
@@ -137,8 +137,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     struct mpq_queue *queue = consumer->queue;
     struct mpq_consumer_snapshot *record = &consumer->record;
     const uint64_t expected = record->held_items;
-    const bool read_marks = expected != 0 || consumer->slot_releases[0] != record->releases ||
-                            consumer->slot_releases[1] != record->releases;
+    const bool read_marks = expected != 0 ||
+                            consumer->slot_settled_marks[0] != record->settled_marks ||
+                            consumer->slot_settled_marks[1] != record->settled_marks;
     sync_window_delays(consumer);
     if (!read_marks && mpq_load(queue->control->held_segments) == 0)
         return MPQ_OK;

@@ -7,6 +7,11 @@
  * - ack window: a bitmap of the settled items from the window start on, with 32 items in each word.
  * - held item: an unsettled item below the window start. See held.c.
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
+ * - detached segment: a segment below the window start that remains because it has held items.
+ * - consumer record: the window start and the totals, as committed to the control file. See ack.c.
+ * - confirmed attempt: an attempt that no other item can have caused to fail. See attempts.c.
+ * - suspect: an item that reached max_attempts with an unconfirmed attempt. See retry/isolation.c.
+ * - ordered consumer: a consumer that has called mpq_keep_order(), as the forwarder does.
  * - token: a number that identifies one delivery of an item.
  * - in flight: delivered, and not yet settled or nacked.
  * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
@@ -29,7 +34,7 @@ struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* when other items stop waiting for a suspect */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
-    bool held_back; /* The last reserve delivered nothing because of a suspect. */
+    bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };
 
 struct mpq_consumer {
@@ -91,7 +96,7 @@ struct mpq_consumer {
     uint64_t cursor_number;
     int cursor_next; /* index of the cursor slot to write next */
     uint64_t slot_position[2];
-    uint64_t slot_releases[2];
+    uint64_t slot_settled_marks[2];
     bool cursor_dirty; /* Some acks or delays have not been written to the cursor file yet. */
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */

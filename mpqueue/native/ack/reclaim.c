@@ -5,7 +5,7 @@
  * its file stays until those items are settled, and the segments after it are freed as usual.
  *
  * I1. A segment is freed only if it is below the window start of both cursor slots, and both slots
- *     have counted the release of each of its held items.
+ *     have committed all of its settled marks.
  * I2. Segment files are missing only below the window start, so recovery, which scans from there,
  *     can treat a missing file as a loss.
  * I3. Nothing is freed while the queue is poisoned by a failed flush.
@@ -145,8 +145,8 @@ static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
 static bool is_durably_settled(const struct mpq_consumer *consumer,
                                const struct mpq_held_segment *segment)
 {
-    return segment->items == 0 && segment->last_release <= mpq_min64(consumer->slot_releases[0],
-                                                                     consumer->slot_releases[1]);
+    const uint64_t *slots = consumer->slot_settled_marks;
+    return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
 }
 
 /* Returns true if the segment has held items according to the consumer or either cursor slot.
@@ -181,7 +181,7 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 }
 
 /* Frees or detaches the segments of the ring below generation `end`. Returns true if it freed
- * any. Detaching gives producers no space. */
+ * any. A detached segment does not count as freed. */
 static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;

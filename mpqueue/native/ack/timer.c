@@ -120,7 +120,8 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
     const uint64_t due = mpq_frame_due(segment, offset, header);
     if (due == 0 || (consumer->ordered && (header->flags & MPQ_FLAG_DELAYED) == 0))
         return 0;
-    if (consumer->delays.count == 0) /* Otherwise the current reserve has already done this. */
+    /* Refresh wall_offset and delays_checked_ns. A reserve does so only if an item is delayed. */
+    if (consumer->delays.count == 0)
         (void)mpq_delays_expire(consumer, NULL);
     const uint64_t deadline = deadline_of(consumer, due, header->enqueued_at);
     return deadline > consumer->delays_checked_ns ? deadline : 0;

@@ -259,7 +259,8 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     mpq_notify_stop(consumer);
     mpq_cursor_writer_stop(consumer);
     mpq_dead_letter_close(consumer);
-    (void)confirm_attempts(consumer); /* A failure costs the items only one extra attempt. */
+    /* If this fails, the items merely get one more attempt than max_attempts allows. */
+    (void)confirm_attempts(consumer);
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);

@@ -125,8 +125,8 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
                                           struct mpq_scan_result *out, struct mpq_error *error)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
-    isolation->held_back = mpq_isolation_blocks(consumer);
-    if (isolation->held_back)
+    isolation->blocking = mpq_isolation_blocks(consumer);
+    if (isolation->blocking)
         return MPQ_EMPTY;
     isolation->waiting = false;
     for (;;) {
@@ -139,7 +139,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
             return mpq_fail_memory(consumer, error);
         if (!entry->confirmed) {
             status = mpq_isolate(consumer, entry, error);
-            isolation->held_back = status == MPQ_EMPTY;
+            isolation->blocking = status == MPQ_EMPTY;
             if (status != MPQ_AGAIN)
                 return status;
         } else if (!mpq_dead_letter_schedule(consumer, entry)) {
@@ -244,7 +244,7 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     const bool unflushed = consumer->read_position >= consumer->limit &&
                            consumer->read_position < mpq_tail_position(queue->control) &&
                            mpq_load(queue->control->poison_errno) == 0;
-    return consumer->isolation.held_back ||
+    return consumer->isolation.blocking ||
            (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
 }
 

@@ -56,7 +56,7 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     /* SYNC wait: `closing` is set before mpq_notify_stop() wakes this thread. */
     bool ready = atomic_load(&consumer->closing) != 0 || mpq_reserve_has_work(consumer, false);
     *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
-               !consumer->isolation.held_back;
+               !consumer->isolation.blocking;
     *waits = consumer->idle_waits;
     *interval_ns = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));
     mpq_mutex_unlock(&consumer->mutex);

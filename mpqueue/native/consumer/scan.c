@@ -74,7 +74,7 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Takes responsibility for the mark of the frame at the read position. Within the ack window, the
+/* Starts tracking the mark of the frame at the read position. Within the ack window, the
  * window decides whether an item is settled. A crash can leave a mark that disagrees, so the mark
  * is corrected before the window start passes it. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,

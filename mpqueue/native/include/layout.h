@@ -69,8 +69,9 @@
  * word depends on the code:
  *   DELAYED  The producer's incarnation. The item is held, and its extension has the due time.
  *   HELD     4 check bits, 16 bits of attempts, and 36 bits for the due time of a retry.
- *   SETTLED  4 check bits and a 52-bit release number. The mark takes effect when `releases` in the
- *            consumer record or the cursor reaches that number. Until then, the item is held. */
+ *   SETTLED  4 check bits and a 52-bit mark number. The mark takes effect when `settled_marks` in
+ *            the consumer record or the cursor reaches that number. Until then, the item is held.
+ */
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_SETTLED 0x69u
@@ -375,7 +376,7 @@ struct mpq_cursor_slot {
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
     uint64_t moved_items; /* items acked because they were copied to the tail */
     uint64_t held_items;
-    uint64_t releases; /* lifetime count of MPQ_MARK_SETTLED marks */
+    uint64_t settled_marks; /* lifetime count of MPQ_MARK_SETTLED marks */
     uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
@@ -462,7 +463,7 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
-    _Atomic uint64_t releases; /* lifetime count of MPQ_MARK_SETTLED marks */
+    _Atomic uint64_t settled_marks; /* lifetime count of MPQ_MARK_SETTLED marks */
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };

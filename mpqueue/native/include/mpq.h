@@ -170,7 +170,7 @@ void mpq_free(struct mpq_queue *queue);
 /* Reads the current options, including changes made by other processes. If they are corrupt, reads
  * the options with which the handle was opened. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
-/* Reads the current options. Fails like mpq_check_control, also if only the options are corrupt. */
+/* Reads the current options. Fails if they are corrupt or mpq_check_control fails. */
 MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
                                                 struct mpq_options *options,
                                                 struct mpq_error *error);
@@ -433,9 +433,6 @@ void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
 MPQ_CHECKED mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
-                                         uint64_t token, struct mpq_error *error);
-/* Removes an item that is in flight and counts it as skipped. */
-MPQ_CHECKED mpq_status mpq_skip_reserved(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
 /* Sets *at_end to true if the queue is sealed or this handle was shut down, and all remaining items
  * are in flight. */

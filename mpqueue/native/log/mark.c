@@ -42,7 +42,7 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
     if (code == 0 || code == MPQ_MARK_DELAYED || encode(0, payload) >> 8 != state >> 8)
         return mark;
     if (code == MPQ_MARK_SETTLED) {
-        mark.release = payload;
+        mark.number = payload;
         return mark;
     }
     const uint64_t units = payload >> ATTEMPTS_BITS;
@@ -58,13 +58,13 @@ uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due)
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);
 }
 
-uint64_t mpq_mark_settled(uint64_t release)
+uint64_t mpq_mark_settled(uint64_t number)
 {
-    return encode(MPQ_MARK_SETTLED, release);
+    return encode(MPQ_MARK_SETTLED, number);
 }
 
-bool mpq_mark_is_held(uint64_t state, uint64_t releases)
+bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks)
 {
     const unsigned code = mpq_mark_code(state);
-    return code == MPQ_MARK_SETTLED ? mpq_mark_decode(state).release > releases : code != 0;
+    return code == MPQ_MARK_SETTLED ? mpq_mark_decode(state).number > settled_marks : code != 0;
 }

@@ -9,7 +9,7 @@ struct mpq_mark {
     bool confirmed; /* see ack/attempts.c */
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
-    uint64_t release; /* the release number of a settled item, or 0 */
+    uint64_t number; /* the mark number of a settled item, or 0 */
 };
 
 /* Returns the MPQ_MARK_* code in a state word, correcting a single-bit error, or 0 for no mark. */
@@ -18,10 +18,10 @@ struct mpq_mark mpq_mark_decode(uint64_t state);
 
 /* These functions return a state word. `due` is stored only if `confirmed` is true. */
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
-uint64_t mpq_mark_settled(uint64_t release);
+uint64_t mpq_mark_settled(uint64_t number);
 
-/* Returns true if an item below the window start is held. `releases` must come from the same
+/* Returns true if an item below the window start is held. `settled_marks` must come from the same
  * consumer record or cursor slot as the window start. */
-bool mpq_mark_is_held(uint64_t state, uint64_t releases);
+bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks);
 
 #endif

@@ -160,7 +160,7 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
-    /* The mapping outlives its slot if it has held items, and limit_resident() cannot see it. */
+    /* A mapping with held items outlives its slot, after which limit_resident() cannot find it. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);

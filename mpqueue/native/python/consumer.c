@@ -544,7 +544,7 @@ static PyMethodDef consumer_methods[] = {
      "Reserve up to `n` items.\n\n"
      "Args:\n"
      "    n: The maximum number of items, at least 1.\n"
-     "    max_bytes: The maximum total size of the bodies. The first item is returned even\n"
+     "    max_bytes: The maximum total body size in bytes. The first item is returned even\n"
      "        if it is larger.\n"
      "    linger: Seconds to wait for more items after the first. The wait ends early if the\n"
      "        timeout expires or the queue is sealed and has no more items.\n"

@@ -310,19 +310,6 @@ static PyObject *item_set_prefetched(PyObject *object, PyObject *flag)
     Py_RETURN_NONE;
 }
 
-static PyObject *item_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    struct item_object *self = (struct item_object *)object;
-    struct mpq_error error;
-    mpq_status status = role_check(self->role, &error);
-    if (status == MPQ_OK)
-        status = mpq_skip_reserved(self->role->consumer, self->seq, self->token, &error);
-    if (status != MPQ_OK)
-        return error_raise_item(self->role->state, status, &error);
-    self->settled = 1;
-    Py_RETURN_NONE;
-}
-
 static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
@@ -654,7 +641,7 @@ static PyMethodDef item_methods[] = {
      "Set the item's lease to expire `seconds` from now.\n\n"
      "This has no effect if the queue had no `lease_timeout` when the item was delivered.\n\n"
      "Args:\n"
-     "    seconds: The new remaining time, which may be shorter than the current one.\n\n"
+     "    seconds: The seconds until the lease expires. This may shorten the lease.\n\n"
      "Raises:\n"
      "    StaleItem: The reservation has ended, for example because its lease expired."},
     {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
@@ -675,8 +662,6 @@ static PyMethodDef item_methods[] = {
      "Set whether the application has yet to receive the item. If so, ack_up_to() ignores it."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
      "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._supervise()."},
-    {"_skip", item_skip, METH_NOARGS,
-     "_skip($self, /)\n--\n\nRemove the item from the queue and count it as skipped."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
     {"__exit__", item_exit, METH_VARARGS, NULL},
     {"__reduce__", item_reduce, METH_NOARGS, NULL},

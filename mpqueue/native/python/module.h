@@ -508,8 +508,8 @@ void reserved_unreserve(struct reserved_object *self);
 /* ---- shutdown.c */
 
 /* Returns true if `error` is an exception that asks the process to stop without reporting a
- * failure. While asyncio.run() is stopping, a cancellation or no exception qualifies too. `error`
- * may be NULL or any object. No exception may be set. */
+ * failure. While asyncio.run() is stopping, also returns true if `error` is a cancellation or NULL.
+ * `error` may be any object. The Python error indicator must be clear. */
 bool is_shutdown(PyObject *error);
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Releases the items in flight whose delivery must not count. Call it just before closing. */

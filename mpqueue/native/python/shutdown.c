@@ -58,7 +58,7 @@ static PyObject *frame_local(PyObject *frame, const char *name)
     return value;
 }
 
-/* Return whether the asyncio.run() that is calling us is canceling its tasks in order to stop.
+/* Returns true if the enclosing asyncio.run() is canceling its tasks in order to stop.
  *
  * A task cannot tell this cancellation from a timeout, and asyncio has no public way to ask, so
  * this inspects the frame of the asyncio.Runner. If that fails, the attempt is counted. */

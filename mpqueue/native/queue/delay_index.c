@@ -45,7 +45,7 @@ struct pass {
 static bool is_unsettled(const struct pass *pass, const struct mpq_frame_info *frame)
 {
     if (frame->header.seq < pass->consumer->window_start)
-        return mpq_mark_is_held(frame->header.state, pass->consumer->releases);
+        return mpq_mark_is_held(frame->header.state, pass->consumer->settled_marks);
     return frame->code != MPQ_GAP && !mpq_is_acked(pass->queue, frame->header.seq);
 }
 
@@ -172,7 +172,7 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     const uint64_t position = mpq_load(pass->queue->control->active_held_position);
-    if (position == 0) { /* The search is short, because a delayed item would have been held. */
+    if (position == 0) { /* This ends early, because the window start passes delayed items. */
         (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
         return;
     }

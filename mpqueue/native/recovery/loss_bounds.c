@@ -123,7 +123,7 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
         bounds->window_start = mpq_load(last->window_start);
         bounds->window_position = mpq_load(last->window_position);
         bounds->held_items = mpq_load(last->held_items);
-        bounds->releases = mpq_load(last->releases);
+        bounds->settled_marks = mpq_load(last->settled_marks);
     }
     queue->io->close(queue->io, fd);
     return MPQ_OK;

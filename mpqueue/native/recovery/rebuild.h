@@ -31,7 +31,7 @@ struct mpq_rebuild_state {
     uint64_t scanned; /* position after the last scanned frame or padding */
     uint64_t unsettled, unsettled_bytes;
     uint64_t delayed_end; /* see struct mpq_control */
-    uint64_t held_items, first_held, releases; /* see struct mpq_consumer_record */
+    uint64_t held_items, first_held, settled_marks; /* see struct mpq_consumer_record */
     struct mpq_generations held; /* the segments with held items */
     uint64_t torn, lost, lost_bytes, lost_segments;
     /* The number of seqs that were unsettled before the rebuild and that the scan has either found

@@ -65,7 +65,7 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->window_start = r->window_start;
     head->window_position = r->window_position;
     head->held_items = r->held_items;
-    head->releases = r->releases;
+    head->settled_marks = r->settled_marks;
     head->next_seq = tail->next_seq;
     head->durable_position = tail->position;
     head->epoch = epoch;
@@ -137,7 +137,7 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
                                            .window_position = r->window_position,
                                            .held_items = r->held_items,
                                            .first_held = r->first_held,
-                                           .releases = r->releases,
+                                           .settled_marks = r->settled_marks,
                                            .totals = head->totals};
     mpq_tail_write(r->queue, tail);
     mpq_consumer_record_write(control, &record);

@@ -50,18 +50,18 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
 static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                struct mpq_error *error)
 {
-    const uint64_t releases =
-        r->valid != 0 || r->bounds.window_start != 0 ? r->releases : UINT64_MAX;
+    const uint64_t settled_marks =
+        r->valid != 0 || r->bounds.window_start != 0 ? r->settled_marks : UINT64_MAX;
     struct mpq_frame_iter iter = frames_below_window(r, segment);
     bool needed = false;
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && mpq_frame_next(r->queue, &iter)) {
         const struct mpq_frame *header = &iter.frame.header;
-        if (releases == UINT64_MAX) {
-            r->releases = mpq_max64(r->releases, mpq_mark_decode(header->state).release);
+        if (settled_marks == UINT64_MAX) {
+            r->settled_marks = mpq_max64(r->settled_marks, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
-        if (!mpq_mark_is_held(header->state, releases))
+        if (!mpq_mark_is_held(header->state, settled_marks))
             continue;
         if (r->options->repair && !mpq_body_is_valid(r->queue, segment, iter.offset, header)) {
             status = discard(r, segment, &iter, error);

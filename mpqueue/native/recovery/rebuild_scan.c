@@ -448,7 +448,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->window_position = head->window_position;
         r->durable = head->durable_position;
         r->held_items = head->held_items;
-        r->releases = head->releases;
+        r->settled_marks = head->settled_marks;
     } else {
         const uint64_t after = first != 0 ? found->list[first - 1] + 1 : 0;
         r->window_start = 1;
@@ -458,7 +458,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->window_start = r->bounds.window_start;
         r->window_position = r->bounds.window_position;
         r->held_items = r->bounds.held_items;
-        r->releases = r->bounds.releases;
+        r->settled_marks = r->bounds.settled_marks;
     }
     /* The segments also record the durable watermark, and may have a newer value than the
      * cursor. */

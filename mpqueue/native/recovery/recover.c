@@ -157,15 +157,15 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
 
 /* ---- reusing the control file */
 
-/* Returns the generation at which the ring starts. Sets *holds if the segments below the window
+/* Returns the generation at which the ring starts. Sets *any_held if the segments below the window
  * start may have held items, according to the control file or either cursor slot. */
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
-                              bool *holds, mpq_status *status, struct mpq_error *error)
+                              bool *any_held, mpq_status *status, struct mpq_error *error)
 {
     uint64_t oldest = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
     uint64_t newest = 0;
-    *holds = mpq_consumer_record_read(queue->control).held_items != 0 ||
-             mpq_load(queue->control->held_segments) != 0;
+    *any_held = mpq_consumer_record_read(queue->control).held_items != 0 ||
+                mpq_load(queue->control->held_segments) != 0;
     uint8_t *slot =
         queue->io->alloc(queue->io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     int fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
@@ -177,7 +177,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
             *status = mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         const struct mpq_cursor_slot *head = (void *)slot;
         oldest = mpq_min64(oldest, rc == 0 ? MPQ_POSITION_GEN(head->window_position) : 0);
-        *holds |= rc == 0 && head->held_items != 0;
+        *any_held |= rc == 0 && head->held_items != 0;
         /* Restore torn_items from the newest cursor slot. That value is up to date, because only a
          * rebuild changes it. */
         if (rc == 0 && head->number >= newest) {
@@ -192,7 +192,7 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
     if (previous_oldest <= mpq_max64(current, 1))
-        oldest = *holds ? previous_oldest : mpq_max64(oldest, previous_oldest);
+        oldest = *any_held ? previous_oldest : mpq_max64(oldest, previous_oldest);
     for (uint32_t i = 0; i < found->count; i++) /* Find the lowest generation whose file exists. */
         if (found->list[i] >= oldest && found->list[i] < current)
             return found->list[i];
@@ -303,12 +303,12 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
 {
     struct mpq_control *control = queue->control;
     mpq_status status = MPQ_OK;
-    bool holds;
-    const uint64_t oldest = oldest_needed(queue, found, &holds, &status, error);
+    bool any_held;
+    const uint64_t oldest = oldest_needed(queue, found, &any_held, &status, error);
     /* Leave it to the next consumer to read the marks and to free the segments without held items.
      */
     struct mpq_generations held = {.io = queue->io};
-    for (uint32_t i = 0; holds && i < found->count && found->list[i] < oldest; i++)
+    for (uint32_t i = 0; any_held && i < found->count && found->list[i] < oldest; i++)
         if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))
             status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     if (status != MPQ_OK) {

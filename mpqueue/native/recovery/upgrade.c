@@ -3,7 +3,7 @@
  * Format 1 lists the attempts of retried items in the cursor slot, without their inherited
  * attempts. The rebuild has loaded that list into the attempts table.
  *
- * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
+ * I1. The marks are written after meta, so software that reads only format 1 never sees them.
  * I2. The marks are durable before the list is overwritten, and a repeated upgrade keeps them. */
 #include "base/error.h"
 #include "log/frame.h"

@@ -8,7 +8,7 @@
 
 #define MPQ_DEAD_LETTER_DIR "dead" /* relative to the queue directory */
 
-/* Schedules a ready item to be moved to the dead-letter queue by
+/* Queues a ready item to be moved to the dead-letter queue by
  * mpq_dead_letter_run(). Returns false if out of memory. */
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);

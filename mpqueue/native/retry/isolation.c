@@ -6,7 +6,7 @@
  * that crashes the consumer again becomes a dead letter. If other items join a slow suspect and the
  * consumer crashes, the item remains a suspect, up to MPQ_ISOLATION_ATTEMPTS times.
  *
- * I1. A suspect holds back other items for at most ISOLATION_NS, so neither a slow suspect nor an
+ * I1. A suspect blocks other items for at most ISOLATION_NS, so neither a slow suspect nor an
  *     application that needs a second item causes a stall. The exception is an ordered consumer,
  *     for which no item may overtake another.
  * I2. Two suspects are never in flight together. */

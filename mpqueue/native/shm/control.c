@@ -431,7 +431,7 @@ struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *
         .word_value = words[3],
         .held_items = words[4],
         .first_held = words[5],
-        .releases = words[6],
+        .settled_marks = words[6],
         .totals = {words[7], words[8], words[9], words[10], words[11], words[12], words[13],
                    words[14]},
     };
@@ -444,7 +444,7 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
     const struct mpq_totals *totals = &now->totals;
     uint64_t words[CONSUMER_WORDS] = {
         now->window_start,     now->window_position,  now->word_index,    now->word_value,
-        now->held_items,       now->first_held,       now->releases,      totals->settled_items,
+        now->held_items,       now->first_held,       now->settled_marks, totals->settled_items,
         totals->settled_bytes, totals->acked_items,   totals->gap_items,  totals->lost_items,
         totals->lost_bytes,    totals->skipped_items, totals->torn_items, 0};
     atomic_thread_fence(memory_order_release);

@@ -75,7 +75,7 @@ mpq_status mpq_fail_truncated(struct mpq_queue *queue, struct mpq_error *error);
 #define MPQ_ASSERT_HEADER_UNLOCKED(queue)                                                          \
     assert(mpq_guard_top == NULL || mpq_guard_top->locked != (queue))
 
-/* Like MPQ_ASSERT_HEADER_LOCKED, but also accepts recovery, which has exclusive access instead. */
+/* Like MPQ_ASSERT_HEADER_LOCKED, but also passes if the handle has exclusive access. */
 #define MPQ_ASSERT_HEADER_LOCKED_OR_EXCLUSIVE(queue)                                               \
     assert((mpq_guard_top != NULL && mpq_guard_top->locked == (queue)) ||                          \
            (mpq_load((queue)->file_locks) & MPQ_LOCKED_EXCLUSIVE) != 0)

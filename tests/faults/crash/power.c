@@ -496,7 +496,7 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
     mpq_stats_get(queue, &first);
     if (mpq_consumer_open(queue, &no_timeout, &consumer, &error) != MPQ_OK)
         fail(run, state, error.message, 0, 0);
-    /* This consumer commits new releases, which must not revive those that the crash undid. It is
+    /* This consumer commits new marks, which must not revive those that the crash undid. It is
      * supervised, because counting an attempt would overwrite a wrong mark. */
     if (run->has_slow_items && state % 2 == 0) {
         mpq_supervise(consumer, run->options.max_attempts);

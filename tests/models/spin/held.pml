@@ -1,7 +1,7 @@
-/* Model of held items: marks, release numbers, the two cursor slots and segment reclamation.
+/* Model of held items: marks, mark numbers, the two cursor slots and segment reclamation.
  *
  * The window start passes an unsettled item only if the item's frame has a mark. Settling such an
- * item stores a mark with the next release number, which takes effect when it is committed.
+ * item stores a mark with the next mark number, which takes effect when it is committed.
  *
  * Step                                    Implementation in mpqueue/native
  * Find the held items of earlier runs     ack/held_load.c
@@ -30,11 +30,11 @@
  * Seeded bugs:
  * BREAK_MARK_LATE         The window start is committed before the mark is stored.
  * BREAK_NO_RELEASE        A settled mark takes effect without a commit.
- * BREAK_NO_UNDO           A new consumer keeps an uncommitted release below the window start.
- * BREAK_NO_ADOPT          The scan keeps an uncommitted release in the ack window.
+ * BREAK_NO_UNDO           A new consumer keeps an uncommitted mark below the window start.
+ * BREAK_NO_ADOPT          The scan keeps an uncommitted mark in the ack window.
  * BREAK_SYNC_EARLY        The marks are synced before the snapshot instead of after it.
  * BREAK_NO_RESYNC         A new consumer does not sync the marks that it finds.
- * BREAK_RECLAIM_NEWEST    A segment is freed when only one slot has counted its release.
+ * BREAK_RECLAIM_NEWEST    A segment is freed when only one slot has counted its mark.
  * BREAK_WINDOW_WAITS      The window start does not pass an unsettled item.
  * BREAK_RECLAIM_IN_ORDER  A segment is freed only after all earlier segments. */
 #define VICTIMS 1
@@ -50,19 +50,19 @@
 #define ALL (BIT(SEQS) - 1)
 #define MIN(a, b) ((a) < (b) -> (a) : (b))
 
-/* The values of a mark. A value above HELD is a settled mark with release number value - HELD. */
+/* The values of a mark. A value above HELD is a settled mark with mark number value - HELD. */
 #define NONE 0
 #define HELD 1
 #ifdef BREAK_NO_RELEASE
 #define IS_HELD(q) (mark[q] == HELD)
 #else
-#define IS_HELD(q) (mark[q] == HELD || mark[q] > HELD + record.releases)
+#define IS_HELD(q) (mark[q] == HELD || mark[q] > HELD + record.settled_marks)
 #endif
 
 #ifdef BREAK_RECLAIM_NEWEST
-#define DURABLE_RELEASES slot[1 - next].releases
+#define DURABLE_MARKS slot[1 - next].settled_marks
 #else
-#define DURABLE_RELEASES MIN(slot[0].releases, slot[1].releases)
+#define DURABLE_MARKS MIN(slot[0].settled_marks, slot[1].settled_marks)
 #endif
 #ifdef BREAK_RECLAIM_IN_ORDER
 #define MAY_DETACH(q) (freed == BIT(q) - 1)
@@ -77,13 +77,13 @@
 
 #define MAY_SETTLE (unsettled & ~(slow && (freed | 1) != ALL))
 #define MAY_FREE(q) (q < MIN(slot[0].start, slot[1].start) && !((unsettled | freed) & BIT(q)) && \
-                     last_release[q] <= DURABLE_RELEASES && MAY_DETACH(q))
+                     last_mark_number[q] <= DURABLE_MARKS && MAY_DETACH(q))
 #define OUTDATED(s) (s.start != record.start || s.settled != record.settled || \
-                     s.releases != record.releases)
+                     s.settled_marks != record.settled_marks)
 
 /* The consumer record, or a copy of it. `settled` has one bit per item. Its bits from `start` on
  * are the ack window. The lower bits are bookkeeping, which only assertions may read. */
-typedef Record { byte start, settled, held, releases }
+typedef Record { byte start, settled, held, settled_marks }
 
 Record record; /* in the control file */
 Record slot[2]; /* in the cursor file; an invalid slot is all zeros */
@@ -96,10 +96,10 @@ bool slow, ended = false;
 
 inline copy(to, from) {
   to.start = from.start; to.settled = from.settled; to.held = from.held;
-  to.releases = from.releases
+  to.settled_marks = from.settled_marks
 }
 
-inline clear(r) { r.start = 0; r.settled = 0; r.held = 0; r.releases = 0 }
+inline clear(r) { r.start = 0; r.settled = 0; r.held = 0; r.settled_marks = 0 }
 
 inline pick(set) {
   i = 0;
@@ -114,7 +114,7 @@ inline write_mark(q, value) {
 }
 
 inline write_settled(q) {
-  releases++; last_release[q] = releases; write_mark(q, HELD + releases)
+  settled_marks++; last_mark_number[q] = settled_marks; write_mark(q, HELD + settled_marks)
 }
 
 inline found_mark(q) {
@@ -138,11 +138,11 @@ inline commit() {
      record.start++; record.held++
   :: else -> break
   od;
-  record.releases = releases
+  record.settled_marks = settled_marks
 }
 
 inline load() {
-  releases = record.releases;
+  settled_marks = record.settled_marks;
   do
   :: atomic { at < record.start ->
        assert(IS_HELD(at) == !(record.settled & BIT(at)));
@@ -156,7 +156,7 @@ inline load() {
           :: else
           fi
 #endif
-       :: else -> found_mark(at); last_release[at] = mark[at] - HELD
+       :: else -> found_mark(at); last_mark_number[at] = mark[at] - HELD
        fi;
        at++ }
   :: atomic { at == record.start -> assert(i == record.held); i = 0; break }
@@ -184,7 +184,7 @@ inline scan() {
 }
 
 active proctype Consumer() KILLABLE {
-  byte at, i, stage, releases, last_release[SEQS];
+  byte at, i, stage, settled_marks, last_mark_number[SEQS];
   byte unsettled, marked, dirty; /* one bit per scanned item */
   Record snapshot;
   do
@@ -241,8 +241,8 @@ active proctype Consumer() KILLABLE {
      :: else ->
         atomic {
           FINISH_KILL;
-          for (i : 0 .. SEQS - 1) { last_release[i] = 0 };
-          at = 0; i = 0; stage = 0; releases = 0; unsettled = 0; marked = 0; dirty = 0;
+          for (i : 0 .. SEQS - 1) { last_mark_number[i] = 0 };
+          at = 0; i = 0; stage = 0; settled_marks = 0; unsettled = 0; marked = 0; dirty = 0;
           clear(snapshot) }
      fi
   od;

@@ -76,7 +76,8 @@ def _disk(flush: float) -> str:
 def _bottleneck(result: dict[str, Any]) -> str:
     waits = result["durability"] in ("sync", "group")
     # The disk is the bottleneck if the median put takes more than half of a flush. flush_us() can
-    # overestimate a flush, so taking twice the estimated time to copy the batch also counts.
+    # overestimate a flush, so it is also enough that the put takes twice as long as copying the
+    # batch should.
     copying_us = _INSTANT_US + result["batch"] * (1 + result["size"] / 500)
     if waits and result["put_p50_us"] > min(result["flush_us"] / 2, 2 * copying_us):
         if result["durability"] == "sync":

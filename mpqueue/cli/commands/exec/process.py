@@ -108,7 +108,7 @@ class Command(Child):
         The rest of its process group is killed only after a timeout or a cancellation.
         """
         os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        if self.timed_out or self.cancelled:
+        if self.timed_out or self.canceled:
             self.signal(signal.SIGKILL)
         self.pipe.read()
         self._reaper.toggle(self.pid)

@@ -211,7 +211,7 @@ class Runner(Supervisor):
 
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
-        if command.cancelled:
+        if command.canceled:
             self.deliveries.release(items)
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
