@@ -3,6 +3,7 @@
 import ast
 import inspect
 import re
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import get_type_hints
@@ -20,14 +21,15 @@ def _public_objects(module_name: str) -> dict[str, object]:
         if inspect.isclass(value):
             for attribute, member in inspect.getmembers(value):
                 if not attribute.startswith("_") or attribute.endswith("__"):
-                    objects[f"{name}.{attribute}"] = getattr(member, "fget", member)
+                    objects[f"{name}.{attribute}"] = member
     return objects
 
 
 @pytest.mark.parametrize("module_name", [*MODULES, "mpqueue.reader"])
 def test_every_public_annotation_resolves(module_name: str) -> None:
     failures = []
-    for name, value in _public_objects(module_name).items():
+    for name, member in _public_objects(module_name).items():
+        value = getattr(member, "fget", member)
         # Skip constants, and methods that the standard library defines or generates.
         if callable(value) and str(getattr(value, "__module__", "")).startswith("mpqueue"):
             try:
@@ -37,18 +39,33 @@ def test_every_public_annotation_resolves(module_name: str) -> None:
     assert failures == []
 
 
-@pytest.mark.parametrize("module_name", [*MODULES, "mpqueue.reader"])
-def test_every_public_function_documents_its_arguments(module_name: str) -> None:
-    """A docstring must have an Args section or refer to another method's docstring."""
-    assert not [
+def _undocumented(function: Callable[..., object]) -> list[str]:
+    """Return the parameters, and "result", that the docstring fails to describe."""
+    text = inspect.getdoc(function) or ""
+    if re.search(r"See\s+`", text):  # The docstring refers to that of another method.
+        return []
+    signature = inspect.signature(function)
+    missing = [
         name
+        for name in signature.parameters
+        if name != "self" and not re.search(rf"^ +(\w+, )*\**{name}(, \w+)*:", text, re.MULTILINE)
+    ]
+    has_result = not re.fullmatch(r"None|Coroutine\[.*None\]", str(signature.return_annotation))
+    if has_result and not re.search(r"^(Return|Yield)|\A.* and return ", text, re.MULTILINE):
+        missing.append("result")
+    return missing
+
+
+@pytest.mark.parametrize("module_name", [*MODULES, "mpqueue.reader"])
+def test_every_public_function_documents_its_arguments_and_result(module_name: str) -> None:
+    assert not {
+        name: missing
         for name, value in _public_objects(module_name).items()
         if inspect.isfunction(value)
         and value.__module__.startswith("mpqueue")
         and not name.endswith("__")
-        and set(inspect.signature(value).parameters) - {"self"}
-        and not re.search(r"Args:|See\s+`", value.__doc__ or "")
-    ]
+        and (missing := _undocumented(value))
+    }
 
 
 def test_exported_classes_name_a_public_module() -> None:

@@ -58,6 +58,15 @@ def test_every_file_is_in_a_layer() -> None:
     assert {str(path.parent) for path in FILES} == set(LAYERS)
 
 
+def test_every_source_opens_with_its_invariants() -> None:
+    openings = {
+        str(path): (NATIVE / path).read_text().partition("*/")[0]
+        for path in FILES
+        if path.suffix == ".c"
+    }
+    assert not [name for name, text in openings.items() if not re.search(r"I1\.|invariants", text)]
+
+
 def test_cmake_lists_every_source() -> None:
     listed = re.findall(r"[\w/]+\.c\b", (NATIVE / "CMakeLists.txt").read_text())
     assert sorted(map(Path, listed)) == [path for path in FILES if path.suffix == ".c"]
