@@ -35,7 +35,7 @@ _SAVEPOINT = "mpqueue_point"
 
 
 class WeakDurability(MpqueueError, ValueError):
-    """The database was refused because its settings can lose a commit in a power failure."""
+    """The database is configured so that a power failure can lose a commit."""
 
     settings: dict[str, str]
     """The database settings, as reported by `durability()`."""

@@ -132,7 +132,8 @@ static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, 
     return &consumer->entries[seq & consumer->entry_mask];
 }
 
-/* Returns the entry of `seq` or, if there is none, an entry with a different seq. The pointer is
+/* Returns the entry of `seq`. If there is none, returns an unrelated entry instead of NULL, so the
+ * caller must check entry->seq. The pointer is
  * valid until the next mpq_settle_commit(), which can move entries out of the ack window. */
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {

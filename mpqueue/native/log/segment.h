@@ -57,7 +57,8 @@ mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generatio
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
 
-/* Fails with MPQ_FULL because max_segments does not allow segment `generation` of size `bytes`. */
+/* Builds the MPQ_FULL error for a put that needs segment `generation`, with a size of `bytes`, when
+ * max_segments has been reached. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error);
 

@@ -30,7 +30,8 @@ struct mpq_delay_index {
     uint64_t ready_from;
     struct delayed_frame *frames; /* in position order; those before `first` are obsolete */
     uint32_t first, count, capacity;
-    uint64_t checked_at, next_due; /* No frame is due from checked_at until next_due. */
+    uint64_t checked_at; /* when the frames that were due were last removed */
+    uint64_t next_due; /* at most the earliest due time of the remaining frames */
 };
 
 struct pass {
