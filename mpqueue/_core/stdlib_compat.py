@@ -158,6 +158,7 @@ class StdlibMixin(Generic[T]):
 
         Raises:
             ValueError: No item is unfinished, or `value` is not an unfinished item.
+            UnsettledItem: A generator yields between get() and this call. Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """

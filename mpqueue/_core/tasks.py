@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 import atexit
+import inspect
 import math
 import os
 import sys
@@ -24,6 +25,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import get_ident
+from types import CodeType, FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
@@ -32,6 +34,7 @@ from mpqueue._core.iteration import ack_on_read
 from mpqueue._model.stats import Stats
 from mpqueue._util import log
 from mpqueue._util.plural import count
+from mpqueue._util.yield_check import refuse_task_done
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
@@ -48,6 +51,8 @@ PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
 
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 
 
@@ -59,6 +64,15 @@ def warn_at_exit() -> None:
     """Report the unacked items of handles that were never closed."""
     for tasks in list(_instances):
         tasks.warn_unacked()
+
+
+def _caller() -> FrameType | None:
+    """Return the frame that called the queue's get(), get_nowait() or task_done()."""
+    try:
+        frame = sys._getframe(3)
+    except ValueError:  # The method is the target of a thread that C code started.
+        return None
+    return frame.f_back if frame.f_code.co_name == "get_nowait" else frame
 
 
 def _ends_work(error: BaseException, step: int) -> bool:
@@ -166,6 +180,8 @@ class Tasks:
         # at that time.
         self._workers: dict[int, int] = {}
         self._handed_off = False  # Whether items are finished by threads that did not get them.
+        # The bytecode offsets at which each generator function has called get().
+        self._generator_gets: dict[CodeType, frozenset[int]] = {}
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
@@ -219,6 +235,9 @@ class Tasks:
             return value
         if (found := unwinding.current()) is not None:
             _ends_work(found.error, +1)
+        if (caller := _caller()) and caller.f_code.co_flags & _GENERATOR:
+            known = self._generator_gets.get(caller.f_code, frozenset())
+            self._generator_gets[caller.f_code] = known | {caller.f_lasti}
         with self._lock:
             if self._deferred_calls and item.seq in self._latest:
                 # Raise, because items whose acks stay deferred would otherwise expire and be
@@ -275,6 +294,8 @@ class Tasks:
 
     def done(self, value: object) -> None:
         """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
+        if self._generator_gets and (caller := _caller()):
+            refuse_task_done(caller, self._generator_gets.get(caller.f_code, frozenset()))
         found = unwinding.current()
         with self._lock:
             sole = self._sole

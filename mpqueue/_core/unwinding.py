@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import bisect
-import dis
 import functools
 import sys
 from collections.abc import Callable
@@ -12,9 +10,9 @@ from threading import get_ident
 from types import CodeType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 
-F = TypeVar("F", bound=Callable[..., Any])
+from mpqueue._util.control_flow import ControlFlow
 
-_NO_FALL_THROUGH = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_", "RAISE_VARARGS", "POP_EXCEPT")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Unwinding(NamedTuple):
@@ -50,22 +48,18 @@ def _propagates(code: CodeType, offset: int) -> bool:
     A `finally` block and the exit of a `with` block lead to RERAISE. An `except` block leads to
     POP_EXCEPT, unless it always raises.
     """
-    instructions = list(dis.get_instructions(code))
-    offsets = [each.offset for each in instructions]
-    pending, seen, handled = [offset], set(), False
+    flow = ControlFlow(code)
+    pending, seen, handled = [flow.at(offset)], set(), False
     while pending:
-        index = bisect.bisect_right(offsets, pending.pop()) - 1
-        if index in seen:
-            continue
-        seen.add(index)
-        instruction = instructions[index]
-        if instruction.opname == "RERAISE":
+        offset = pending.pop()
+        name = flow.instructions[offset].opname
+        if name == "RERAISE":
             return True
-        handled |= instruction.opname == "POP_EXCEPT"
-        if instruction.opcode in dis.hasjrel:
-            pending.append(instruction.argval)
-        if not instruction.opname.startswith(_NO_FALL_THROUGH):
-            pending += offsets[index + 1 : index + 2]
+        if name == "POP_EXCEPT":
+            handled = True
+        elif offset not in seen:
+            seen.add(offset)
+            pending += flow.successors(offset)
     return not handled
 
 

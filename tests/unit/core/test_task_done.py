@@ -411,6 +411,48 @@ def test_task_done_in_another_thread_sees_the_exception(opener: Open, kind: Any)
         assert (len(q), len(q.dead)) == ((0, 1) if kind is ValueError else (1, 0))
 
 
+def test_a_generator_cannot_ack_because_it_was_resumed(opener: Open) -> None:
+    def plain() -> Iterator[Any]:
+        while True:
+            yield q.get()
+            q.task_done()
+
+    def named_in_finally() -> Iterator[Any]:
+        for value in iter(q.get_nowait, None):
+            try:
+                yield value
+            finally:
+                q.task_done(value)
+
+    def batched() -> Iterator[Any]:
+        batch = [q.get(), q.get()]
+        yield from batch
+        for _ in batch:
+            q.task_done()
+
+    def finishes_first() -> Iterator[Any]:
+        for value in iter(q.get, b"job 9"):
+            q.task_done()
+            yield value
+
+    @contextmanager
+    def next_job() -> Iterator[Any]:
+        yield q.get()
+        q.task_done()
+
+    with opener() as q:
+        q.put_many(jobs(10))
+        with next_job():
+            pass
+        assert list(finishes_first()) == jobs(9)[1:]
+        q.task_done()
+        q.put_many(jobs(10))
+        for generator in (plain, named_in_finally, batched):
+            with pytest.raises(mpqueue.UnsettledItem, match="yields between"):
+                list(generator())
+        assert (len(q), len(q.dead)) == (10, 0)
+
+
 def test_an_interrupt_handler_can_drain_the_queue(opener: Open) -> None:
     with opener() as q:
         q.put(b"job")
