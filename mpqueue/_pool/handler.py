@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._pool import job
+from mpqueue._pool import job, worker_exit
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue.exceptions import Reject, Retry
@@ -39,11 +39,12 @@ class Application:
     initargs: tuple[Any, ...]
 
 
-def main(application: Application, end: WorkerEnd) -> None:
+def main(application: Application, end: WorkerEnd, forked: bool) -> None:
     """Load the application, and then run jobs until the supervisor says to quit."""
     end.die_with_supervisor()
     _configure_process(end)
-    with contextlib.closing(_Caller()) as caller:
+    orderly_exit = worker_exit.orderly() if forked else contextlib.nullcontext()
+    with orderly_exit, contextlib.closing(_Caller()) as caller:
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.
@@ -163,7 +164,7 @@ class _Caller:
             import asyncio
 
             self._runner = self._runner or asyncio.Runner()
-            self._runner.run(_await(result))
+            self.finish(self._runner.run(_await(result)))  # A wrapper may omit its `await`.
         elif inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError("the handler returned a generator, which was never run")
 
@@ -173,8 +174,8 @@ class _Caller:
             self._runner.close()
 
 
-async def _await(result: Awaitable[object]) -> None:
-    await result
+async def _await(result: Awaitable[object]) -> object:
+    return await result
 
 
 def _configure_process(end: WorkerEnd) -> None:

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from mpqueue._core.consumer import Item
-from mpqueue._pool import handler
+from mpqueue._pool import handler, worker_exit
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 
@@ -25,7 +25,10 @@ class Worker(Child):
         """Start a process that may run up to `tasks` jobs."""
         self.channel = Channel()
         try:
-            arguments = (application, self.channel.worker_end)
+            method = context.get_start_method()
+            if method == "fork":
+                worker_exit.flush_files()
+            arguments = (application, self.channel.worker_end, method != "spawn")
             self._process = context.Process(target=handler.main, args=arguments)
             self._process.start()
         except BaseException:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import pkgutil
 import socket
 import traceback
+from collections.abc import Awaitable
 from datetime import datetime
 from typing import Any
 
 import django
+from asgiref.sync import async_to_sync
 from django import db
 from django.apps import apps
 from django.conf import settings
@@ -102,6 +105,10 @@ def _call(result: TaskResult) -> None:
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
     try:
         value = result.task.call(*context, *result.args, **result.kwargs)
+        while inspect.isawaitable(value):  # A decorator hides that the task is asynchronous.
+            value = async_to_sync(_await)(value)
+        if inspect.isgenerator(value) or inspect.isasyncgen(value):
+            raise TypeError("the task returned a generator, which was never run")
     except Retry:
         _finish(sender, result, TaskResultStatus.READY)
         raise
@@ -112,6 +119,10 @@ def _call(result: TaskResult) -> None:
         raise
     object.__setattr__(result, "_return_value", value)
     _finish(sender, result, TaskResultStatus.SUCCESSFUL)
+
+
+async def _await(value: Awaitable[object]) -> object:
+    return await value
 
 
 def _finish(sender: type, result: TaskResult, status: TaskResultStatus) -> None:

@@ -33,6 +33,11 @@ async def echo_async(value):
     show(value, await sync_to_async(query)("SELECT 1"))
 
 
+@task
+def echo_wrapped(value):  # A synchronous decorator makes an async task look like this.
+    return echo_async.func(value)
+
+
 @task(backend="immediate", priority=5)
 def foreign():
     show("foreign")

@@ -124,6 +124,7 @@ def test_every_kind_of_task_runs(site: Site, method: str) -> None:
     site.python("""
         echo.enqueue(1, (2, b"three"), key=None)
         asyncio.run(echo_async.aenqueue("async"))
+        echo_wrapped.enqueue("wrapped")
         foreign.using(backend="default", priority=0).enqueue()
         echo.using(run_after=timezone.now() - datetime.timedelta(days=1)).enqueue("overdue")
         echo.using(queue_name="mail").enqueue("in another queue")
@@ -131,10 +132,11 @@ def test_every_kind_of_task_runs(site: Site, method: str) -> None:
     assert site.work(f"--start-method {method}") == [
         [[1, [2, "three"]], {"key": None}],
         ["async", 1],
+        ["wrapped", 1],
         ["foreign"],
         [["overdue"], {}],
     ]
-    assert site.stderr == "mpqueue: 4 done, 0 failed attempts, 0 dead letters\n"
+    assert site.stderr == "mpqueue: 5 done, 0 failed attempts, 0 dead letters\n"
 
 
 @pytest.mark.parametrize("use_tz", [True, False])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import json
 import multiprocessing
 import os
@@ -100,6 +101,22 @@ async def handle_async(value: list[Any]) -> None:
     await asyncio.sleep(0)
     assert initialized == [str(id(asyncio.get_running_loop()))]
     handle(value)
+
+
+results: list[Any] = []
+
+
+def open_results(path: str) -> None:
+    results.append(open(path, "a"))
+    atexit.register(results[0].write, "atexit\n")
+
+
+def write_result(value: list[Any]) -> None:
+    results[0].write(f"{value[1]}\n")
+
+
+async def omit_await(value: list[Any]) -> Any:
+    return handle_async(value)
 
 
 async def initialize_async() -> None:

@@ -152,10 +152,11 @@ def test_the_handler_can_inspect_its_job(rig: Rig) -> None:
         mpqueue.current_job()
 
 
-def test_async_functions_share_one_event_loop(rig: Rig) -> None:
+@pytest.mark.parametrize("handler", ["handle_async", "omit_await"])
+def test_async_functions_share_one_event_loop(rig: Rig, handler: str) -> None:
     rig.put("ok", "fail", "ok")
     summary = rig.run(
-        "pool_jobs:handle_async", initializer="pool_jobs:initialize_async", max_attempts=1
+        f"pool_jobs:{handler}", initializer="pool_jobs:initialize_async", max_attempts=1
     )
     assert (summary.done, list(rig.dead())) == (2, [1])
 

@@ -237,3 +237,14 @@ def test_a_flood_of_signals_does_not_nest_handlers(monkeypatch: pytest.MonkeyPat
         now += 2 * DUPLICATE_WINDOW_S
         signal.raise_signal(signal.SIGTERM)
     assert calls == [False, True]
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_workers_finish_their_output(rig: Rig, method: str) -> None:
+    rig.put("ok", "ok", "ok")
+    path = rig.directory / "results"
+    with path.open("a") as inherited:
+        inherited.write("supervisor\n")
+        options = {"initializer": "pool_jobs:open_results", "initargs": (path,), "processes": 1}
+        rig.run("pool_jobs:write_result", start_method=method, **options)
+    assert sorted(path.read_text().split()) == ["0", "1", "2", "atexit", "supervisor"]
