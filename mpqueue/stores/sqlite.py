@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 import sqlite3
+import struct
 import threading
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from mpqueue._util.descriptors import Descriptor
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue
 from mpqueue.stores.base import Op
 from mpqueue.stores.session import Database
 
+# The offset and length of the bytes that every connection locks, as SQLite's file format defines.
+_SHARED_BYTES = (0x4000_0002, 510)
+_WAL_INDEX_BYTES = (128, 1)
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 
@@ -68,6 +74,20 @@ def _connect(path: str, handles: list[Any]) -> None:
     writer.execute("PRAGMA journal_mode = WAL")
     writer.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE}")
     handles.append(_Connection(path))
+    handles.append(_keep_shared_lock(path, _SHARED_BYTES))
+    handles.append(_keep_shared_lock(f"{path}-shm", _WAL_INDEX_BYTES))
+
+
+def _keep_shared_lock(path: str, region: tuple[int, int]) -> Descriptor:
+    """Duplicate one of SQLite's read locks with a lock that belongs to its own descriptor.
+
+    SQLite's locks are released when any code in this process closes the file, for example after
+    copying it. Another process would then delete the write-ahead log that the store still uses.
+    """
+    descriptor = Descriptor(os.open(path, os.O_RDONLY), path)
+    lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, *region, 0)
+    fcntl.fcntl(descriptor.fileno(), fcntl.F_OFD_SETLKW, lock)
+    return descriptor
 
 
 class SqliteStore:
