@@ -9,7 +9,9 @@ from contextvars import ContextVar
 from threading import get_ident
 from types import CodeType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
+from weakref import WeakKeyDictionary
 
+from mpqueue._native import is_shutdown
 from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -23,6 +25,8 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
+# For each asyncio task, its number of cancellations and the one that it has not recovered from.
+_cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
 
 
 def current() -> Unwinding | None:
@@ -33,12 +37,34 @@ def current() -> Unwinding | None:
     """
     error = sys.exception()
     if error is None:
-        return _forwarded.get()
+        return _forwarded.get() or _cancellation()
     if isinstance(error, Exception) and (traceback := error.__traceback__):
         frame = traceback.tb_frame  # The frame that is handling the exception.
         if not _propagates(frame.f_code, frame.f_lasti):
-            return _forwarded.get()
+            return _forwarded.get() or _cancellation()
     return Unwinding(error, get_ident())
+
+
+def _cancellation() -> Unwinding | None:
+    """Return an asyncio cancellation that has ended the caller's work without propagating here.
+
+    A worker may catch CancelledError to leave its loop, and a done callback never sees it.
+    """
+    asyncio: Any = sys.modules.get("asyncio")
+    if not hasattr(asyncio, "current_task") or (loop := asyncio._get_running_loop()) is None:
+        return None
+    task = asyncio.current_task(loop)
+    if task is None:
+        return Unwinding(asyncio.CancelledError(), get_ident()) if is_shutdown(None) else None
+    if not (requests := task.cancelling()):
+        return None
+    known, found = _cancellations.get(task, (0, None))
+    if requests > known:
+        found = Unwinding(asyncio.CancelledError(), get_ident())
+        _cancellations[task] = requests, found
+        # If the task continues after its next suspension, it has recovered from the cancellation.
+        loop.call_soon(_cancellations.__setitem__, task, (requests, None))
+    return found
 
 
 @functools.lru_cache(maxsize=128)
@@ -75,7 +101,7 @@ class _Forwarding:
         if instance is None:
             return self._method
         bound = MethodType(self._method, instance)
-        if sys.exception() is None or (found := current()) is None:
+        if (found := current()) is None:
             return bound
 
         @functools.wraps(bound)

@@ -411,6 +411,45 @@ def test_task_done_in_another_thread_sees_the_exception(opener: Open, kind: Any)
         assert (len(q), len(q.dead)) == ((0, 1) if kind is ValueError else (1, 0))
 
 
+@pytest.mark.parametrize("style", ["caught", "caught, in a thread", "callback"])
+def test_a_cancellation_that_does_not_propagate_prevents_the_ack(opener: Open, style: str) -> None:
+    async def work(batch: list[bytes]) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if style == "caught":
+            for value in batch:
+                q.task_done(value)
+        elif style != "callback":
+            await asyncio.gather(*[asyncio.to_thread(q.task_done, value) for value in batch])
+
+    async def main() -> None:
+        task = asyncio.create_task(work([q.get(), q.get()]))
+        for _ in range(2 * (style == "callback")):
+            task.add_done_callback(lambda _: q.task_done())
+        await asyncio.sleep(0)
+
+    with opener() as q:
+        q.put_many(jobs(2))
+        asyncio.run(main())
+        assert q.join(0) and len(q) == 2
+
+
+def test_a_task_that_recovers_from_a_cancellation_acks_again(opener: Open) -> None:
+    async def work() -> None:
+        task: Any = asyncio.current_task()
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+        q.task_done(q.get())
+        value = await asyncio.to_thread(q.get)
+        q.task_done(value)
+
+    with opener() as q:
+        q.put_many(jobs(2))
+        asyncio.run(work())
+        assert len(q) == 0
+
+
 def test_a_generator_cannot_ack_because_it_was_resumed(opener: Open) -> None:
     def plain() -> Iterator[Any]:
         while True:
