@@ -114,10 +114,9 @@ class RotatingFile:
 
     def _attach(self) -> None:
         """Lock the checkpoint file, and open the data file at the checkpoint."""
-        descriptors.reserve_standard_streams()
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
-            fd = os.open(self.path + ".mark", flags, 0o666)
+            model = os.stat(self.path) if os.path.isfile(self.path) else None
+            fd = _open_or_create(self.path + ".mark", os.O_RDWR | os.O_NOFOLLOW, model)
         except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
             raise OSError(error.errno, error.strerror, self.path) from error
         self._sidecar = descriptors.Descriptor(fd, self.path + ".mark")
@@ -307,9 +306,8 @@ class RotatingFile:
 
     def _open(self) -> None:
         """Open or create the file at `path`, keeping its contents."""
-        flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-        descriptors.reserve_standard_streams()
-        fd = os.open(self.path, flags, 0o666)
+        previous = self._sidecar if self._file is None else self._file
+        fd = _open_or_create(self.path, os.O_RDWR | os.O_APPEND, os.fstat(previous.fileno()))
         if self._file is not None:
             self._file.close()
         self._file = descriptors.Descriptor(fd, self.path)
@@ -440,6 +438,20 @@ def _is_corrupt_checkpoint(data: bytes) -> bool:
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT
+
+
+def _open_or_create(path: str, flags: int, model: os.stat_result | None) -> int:
+    """Open a file. A new file gets the owner, group and mode of `model`, if there is one."""
+    descriptors.reserve_standard_streams()
+    try:
+        fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o666 if model is None else 0o600)
+    except FileExistsError:
+        return os.open(path, flags | os.O_CREAT, 0o666)
+    if model is not None:
+        descriptors.inherit_owner(fd, model)
+        with contextlib.suppress(OSError):  # Some filesystems have no permissions.
+            os.fchmod(fd, model.st_mode & 0o666 | 0o600)
+    return fd
 
 
 def _bytes_before(fd: int, size: int) -> bytes:

@@ -312,11 +312,15 @@ class QueueListener(logging.handlers.QueueListener):
             before = len(self._errors)
             try:
                 emitted = handler.handle(record)
-                handler.flush()
+                if hasattr(handler, "flush"):  # Any object with handle() may be a handler.
+                    handler.flush()
                 if emitted and len(self._errors) == before and _has_discarded(handler, record):
                     raise ConnectionError(f"{handler!r} is closed or has no destination")
-            except Exception:
-                handler.handleError(record)
+            except Exception as error:
+                if isinstance(handler, logging.Handler):
+                    handler.handleError(record)
+                else:
+                    self._errors.append(error)
             if len(self._errors) == before:
                 self._written.add(number)
 
@@ -325,15 +329,18 @@ class QueueListener(logging.handlers.QueueListener):
     def _watch(self) -> list[tuple[logging.Handler, str, object, dict[str, Any]]]:
         """Wrap the handler methods that would hide a failed write, so that the listener sees it.
 
-        The targets of buffering handlers are wrapped too.
+        A handler may pass the record on to another handler or to a logger, so the errors of those
+        handlers count too if they occur in the listener's thread.
         """
         watched: list[tuple[logging.Handler, str, object, dict[str, Any]]] = []
-        for handler in _with_targets(self.handlers):
+        direct = _with_targets((self, *self.handlers))
+        for handler in _with_targets([*direct, *_handlers_of_loggers()]):
             wrappers: dict[str, Callable[..., object]] = {"handleError": self._failed}
-            for name in _WRITING_METHODS:
-                wrappers[name] = functools.partial(self._call, handler, name)
-            if isinstance(handler, logging.handlers.HTTPHandler):
-                wrappers["getConnection"] = _checked_connection
+            if any(handler is each for each in direct):
+                for name in _WRITING_METHODS:
+                    wrappers[name] = functools.partial(self._call, handler, name)
+                if isinstance(handler, logging.handlers.HTTPHandler):
+                    wrappers["getConnection"] = _checked_connection
             own = vars(handler)
             for name, wrapper in wrappers.items():
                 previous = {name: own[name]} if name in own else {}
@@ -360,15 +367,27 @@ class QueueListener(logging.handlers.QueueListener):
 
 
 def _with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
-    """Return the handlers and, recursively, the targets of buffering handlers."""
-    found: list[logging.Handler] = []
+    """Return the handlers and, recursively, the handlers in their attributes, such as `target`."""
+    found: dict[int, object] = {}
     pending = list(handlers)
     while pending:
         handler = pending.pop()
-        if isinstance(handler, logging.Handler) and not any(handler is each for each in found):
-            found.append(handler)
-            pending.append(getattr(handler, "target", None))
-    return found
+        if id(handler) not in found:
+            found[id(handler)] = handler
+            for value in [getattr(handler, "target", None), *_attributes(handler)]:
+                group = value.values() if type(value) is dict else value
+                members = list(group) if type(value) in (dict, list, tuple, set) else [value]
+                pending += [each for each in members if isinstance(each, logging.Handler)]
+    return [each for each in found.values() if isinstance(each, logging.Handler)]
+
+
+def _attributes(owner: object) -> list[Any]:
+    return list(getattr(owner, "__dict__", {}).values())
+
+
+def _handlers_of_loggers() -> list[logging.Handler]:
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    return [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
 
 
 def _may_be_outage(error: BaseException) -> bool:

@@ -348,3 +348,10 @@ def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.Mo
             file.write([((1, 2), b"second line\n")])
         file.write([((1, 2), b"second line\n")])
     assert path.read_bytes() == b"first\nsecond line\n"
+
+
+def test_new_files_keep_the_mode_of_the_log(tmp_path: Path) -> None:
+    (tmp_path / "out").touch(0o600)
+    with _open(tmp_path / "out", max_bytes=8) as file:
+        file.write([((1, seq), b"entry\n") for seq in (1, 2, 3)])
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("out*")] == [0o600] * 4
