@@ -26,7 +26,7 @@ from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
-from mpqueue.pipeline import _identity_headers
+from mpqueue.pipeline import _with_identity
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
@@ -493,7 +493,7 @@ class Relay:
         stored = json.loads(headers) if headers else {}
         data = body.encode() if isinstance(body, str) else body
         # The claim does not wait for the disk, because _finish() flushes the whole batch.
-        ticket = self._queue._claim(data, {**stored, **_identity_headers(key, data)}, timeout)[1]
+        ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add(key)
         if ticket == 0:  # The next segment must be prepared.

@@ -6,8 +6,8 @@ the second. The header is derived from the input's identity, the destination and
 of `put()`. Outputs that reach a queue by different routes therefore have different headers, and are
 not mistaken for duplicates.
 
-A second header, `once-check`, ties `once-id` to the stored body. A new item that merely copies the
-headers of another item fails the check and keeps its own identity.
+A second header, `once-check`, ties `once-id` to the stored body and the other headers. A new item
+that copies `once-id` from a different item fails the check and keeps its own identity.
 """
 
 from __future__ import annotations
@@ -38,22 +38,24 @@ def identity(item: Item[Any]) -> str:
 
     Returns:
         The `once-id` header, or `item.id` if that header is absent or mpqueue generated it for a
-        different body.
+        different body or different headers.
     """
     headers = item.headers
     key = headers.get(ONCE_ID)
     checked_key, _, digest = headers.get(_CHECK, "").rpartition(":")
-    if not key or (checked_key == key and digest != _digest(item.body)):
+    if not key or (checked_key == key and digest != _digest(item.body, headers)):
         return item.id
     return key
 
 
-def _digest(body: bytes) -> str:
-    return f"{_native.xxh64(body):016x}"
+def _digest(body: bytes, headers: Mapping[str, str]) -> str:
+    others = sorted(pair for pair in headers.items() if pair[0] not in (ONCE_ID, _CHECK))
+    seed = _native.xxh64(json.dumps(others).encode()) if others else 0
+    return f"{_native.xxh64(body, seed):016x}"
 
 
-def _identity_headers(key: str, body: bytes) -> dict[str, str]:
-    return {ONCE_ID: key, _CHECK: f"{key}:{_digest(body)}"}
+def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[str, str]:
+    return {**headers, ONCE_ID: key, _CHECK: f"{key}:{_digest(body, headers)}"}
 
 
 def put(
@@ -111,7 +113,7 @@ def put(
     carried = item.headers if headers is None else headers
     # Encode only once, because encryption produces different bytes each time.
     stored = _native.body_of(body if queue._encode is None else queue._encode(body))
-    headers = {**carried, **_identity_headers(key, stored)}
+    headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
         queue._await_flush(ticket)

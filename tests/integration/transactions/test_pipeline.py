@@ -53,7 +53,9 @@ def test_forward_carries_identity_and_headers(pair: Pair) -> None:
     again = _one(a)
     assert again.body == b"back"
     assert again.headers == {"once-id": pipeline.identity(again), "once-check": ANY}
-    assert len(set(map(pipeline.identity, (item, copy, again)))) == 3
+    b.queue.put(copy.body, headers={**copy.headers, "stage": "2"})
+    with _one(b) as next_stage:
+        assert len(set(map(pipeline.identity, (item, copy, again, next_stage)))) == 4
     again.ack()
 
 
