@@ -41,8 +41,8 @@ from mpqueue._util import descriptors
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
-from mpqueue.reader.files import open_file, read_file, read_meta, xxh64
-from mpqueue.reader.segment import SEGMENT_NAME, SegmentFile, list_segments
+from mpqueue.reader.files import SEGMENT_NAME, open_file, read_file, read_meta, xxh64
+from mpqueue.reader.segment import SegmentFile, list_segments
 
 CHUNK = 1 << 20
 TRIES = 1000

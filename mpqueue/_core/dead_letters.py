@@ -120,11 +120,19 @@ class DeadLetters(Generic[T]):
                 owner._dead.close()
         elif owner._dead is None or owner._dead.closed:
             owner._dead = None
-            if os.path.exists(os.path.join(self.path, "meta")):
+            if self._exists():
                 opened = type(owner)(self.path, create=False, raw=True)
                 opened._cipher = owner._cipher
                 owner._dead = opened
         return owner._dead
+
+    def _exists(self) -> bool:
+        """Return whether there is a queue to open. Opening one without `meta` reports the loss."""
+        if not os.path.isdir(self.path):
+            return False
+        from mpqueue.reader.files import has_queue
+
+        return has_queue(self.path)
 
     def __len__(self) -> int:
         """Return the number of dead letters."""
@@ -147,7 +155,7 @@ class DeadLetters(Generic[T]):
             FormatError: The files have a newer format or are too corrupt to read.
             OSError: A file could not be read.
         """
-        if os.path.exists(os.path.join(self.path, "meta")):
+        if self._exists():
             with mpqueue.reader.inspect(self.path) as view:
                 yield from letters_of(view, self._queue._cipher)
 

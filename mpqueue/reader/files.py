@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -18,6 +19,8 @@ import xxhash
 from mpqueue._model import layout
 from mpqueue._util import descriptors
 from mpqueue.exceptions import FormatError, NotAQueue
+
+SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 
 
 class Finding(NamedTuple):
@@ -180,6 +183,17 @@ def check_version(path: Path, version: int) -> None:
 # ---- meta ---------------------------------------------------------------------------------------
 
 
+def has_queue(directory: str | os.PathLike[str]) -> bool:
+    """Return whether a directory contains a queue, including one that has lost its meta file."""
+    if os.path.lexists(os.path.join(directory, "meta")):
+        return True
+    try:
+        names = os.listdir(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return "destroyed" not in names and any(map(SEGMENT_NAME.fullmatch, names))
+
+
 def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
     """Return the newest valid meta slot, and a finding if the other slot is invalid.
 
@@ -192,6 +206,10 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
     try:
         data = read_file(path, 2 * layout.PAGE)
     except FileNotFoundError:
+        if has_queue(directory):
+            raise NotAQueue(
+                f"{directory}: the file `meta` is missing; run `mpqueue repair` to restore it"
+            ) from None
         why = "no file `meta`" if directory.is_dir() else "no such directory"
         raise NotAQueue(
             f"{directory}: no queue here ({why}); check the path, or create one with `mpqueue init`"

@@ -12,9 +12,16 @@ from typing import Any, NamedTuple
 
 from mpqueue._model import layout
 from mpqueue._util import descriptors
-from mpqueue.reader.files import Finding, Meta, check_version, open_file, read_meta, xxh64
+from mpqueue.reader.files import (
+    SEGMENT_NAME,
+    Finding,
+    Meta,
+    check_version,
+    open_file,
+    read_meta,
+    xxh64,
+)
 
-SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 QUEUE_FILE_NAME = re.compile(
     r"meta|cursor|forward|(control|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
     r"|preparing(-(0|[1-9][0-9]*)){2}"

@@ -16,11 +16,11 @@ from mpqueue._model import layout
 from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.files import Finding, check_keys, read_meta
+from mpqueue.reader.files import SEGMENT_NAME, Finding, check_keys, has_queue, read_meta
 from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
-from mpqueue.reader.segment import QUEUE_FILE_NAME, SEGMENT_NAME, list_segments, open_segment
+from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments, open_segment
 
 _PREALLOCATED = (
     "it is preallocated and contains no items; producers will skip it, or the next open will "
@@ -96,7 +96,7 @@ def counts_as_dict(counts: Counts | SegmentCount) -> dict[str, int]:
 
 def _dead_letters(path: Path, deep: bool) -> list[Finding]:
     """Return the findings for the dead-letter queue, if it exists."""
-    if not (path / "meta").exists():
+    if not has_queue(path):
         return []
     try:
         findings = verify(path, deep).findings

@@ -6,8 +6,9 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import inspect
+from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 mpqueue backup jobs /backups/jobs-monday
@@ -51,5 +52,5 @@ def _check(path: str) -> int:
             "unreadable; run `mpqueue verify --deep` on the source queue"
         )
     dead = view.path / "dead"
-    code = _check(str(dead)) if queues.exists(dead) else exit_codes.OK
+    code = _check(str(dead)) if has_queue(dead) else exit_codes.OK
     return exit_codes.CORRUPT if view.unreadable else code

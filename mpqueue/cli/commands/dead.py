@@ -18,6 +18,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
 from mpqueue.exceptions import CodecError, Full
 from mpqueue.reader import inspect
+from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 mpqueue dead list jobs
@@ -108,7 +109,7 @@ def _print_selected(args: argparse.Namespace) -> int:
         decryptor = key_file.reader(view, args.key_file)
         marker = key_file.json_marker(view, decryptor)
         dead = view.path / "dead"
-        if not queues.exists(dead):
+        if not has_queue(dead):
             return selection.exit_code(code)
     cipher = None if decryptor is None else decryptor.fields
     with inspect(dead) as view:

@@ -10,6 +10,7 @@ from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes
 from mpqueue.reader import inspect
+from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 # Delete the queue only if it is empty.
@@ -35,7 +36,7 @@ def run(args: argparse.Namespace) -> int:
         if depth := _depth(args.path):
             contents.append(count(depth, "item"))
         dead = os.path.join(args.path, DIRECTORY)
-        if os.path.lexists(os.path.join(dead, "meta")) and (letters := _depth(dead)):
+        if has_queue(dead) and (letters := _depth(dead)):
             contents.append(count(letters, "dead letter"))
         if contents:
             summary = " and ".join(contents)

@@ -100,7 +100,7 @@ static int create_cursor(struct mpq_queue *queue)
     if (io->unlink(io, directory, "cursor-new") != 0 && errno != ENOENT)
         return -1;
     const int fd = io->open(io, directory, "cursor-new", O_RDWR | O_CREAT | O_EXCL, 0600);
-    if (fd < 0 || (io->chmod(io, fd, queue->initial_options.file_mode) == 0 &&
+    if (fd < 0 || (io->chmod(io, fd, mpq_file_mode(queue)) == 0 &&
                    io->rename(io, directory, "cursor-new", "cursor") == 0))
         return fd;
     const int saved = errno;

@@ -22,7 +22,7 @@ bool mpq_quarantine_mkdir(struct mpq_queue *queue)
     if (io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0)
         return S_ISDIR(now.st_mode);
     (void)io->mkdir(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR,
-                    mpq_directory_mode(queue->initial_options.file_mode));
+                    mpq_directory_mode(mpq_file_mode(queue)));
     return io->stat(io, mpq_dir_fd(queue), MPQ_QUARANTINE_DIR, &now) == 0 && S_ISDIR(now.st_mode);
 }
 
@@ -81,7 +81,7 @@ void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, 
                  (unsigned long long)from);
         int fd = io->open(io, dirfd, name, O_WRONLY | O_CREAT | O_EXCL, 0600);
         if (fd >= 0) {
-            saved = io->chmod(io, fd, queue->initial_options.file_mode) == 0 &&
+            saved = io->chmod(io, fd, mpq_file_mode(queue)) == 0 &&
                     mpq_io_write(io, fd, segment->base + from, bytes, 0) == 0 &&
                     io->datasync(io, fd) == 0 && io->sync(io, dirfd) == 0;
             io->close(io, fd);

@@ -465,8 +465,8 @@ static mpq_status create_file(struct mpq_queue *queue, uint64_t bytes, const cha
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot create a segment file", queue->path);
     struct stat now;
-    if (io->chmod(io, fd, queue->initial_options.file_mode) != 0 ||
-        io->allocate(io, fd, bytes) != 0 || io->fstat(io, fd, &now) != 0)
+    if (io->chmod(io, fd, mpq_file_mode(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
+        io->fstat(io, fd, &now) != 0)
         goto failed;
     if ((uint64_t)now.st_blocks * 512 < bytes) { /* The filesystem did not reserve the blocks. */
         errno = ENOSPC;

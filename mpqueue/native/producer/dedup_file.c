@@ -98,7 +98,7 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
         return mpq_fail_errno(error, "%s: cannot create the deduplication file `keys`",
                               queue->path);
     mpq_status status = MPQ_OK;
-    if (io->chmod(io, fd, queue->initial_options.file_mode) != 0 ||
+    if (io->chmod(io, fd, mpq_file_mode(queue)) != 0 ||
         io->allocate(io, fd, file_bytes(queue)) != 0)
         status =
             mpq_fail_errno(error, "%s: cannot allocate the deduplication file `keys` (%llu bytes)",

@@ -138,6 +138,25 @@ static int find_obstacle(void *argument, const char *name)
     return 0;
 }
 
+static mpq_status fail_lost_meta(const struct mpq_queue *queue, struct mpq_error *error)
+{
+    return mpq_fail(error, MPQ_NOT_A_QUEUE,
+                    "%s: the directory contains queue files but no `meta`; nothing was changed. "
+                    "Run `mpqueue repair` to restore it, or move the files elsewhere",
+                    queue->path);
+}
+
+static mpq_status fail_no_meta(struct mpq_queue *queue, struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    struct contents contents = {0};
+    struct stat now;
+    (void)io->list(io, mpq_dir_fd(queue), find_obstacle, &contents);
+    if (contents.has_queue_files && io->stat(io, mpq_dir_fd(queue), "destroyed", &now) != 0)
+        return fail_lost_meta(queue, error);
+    return fail_no_queue(queue, "no file `meta`", error);
+}
+
 /* Adds permissions to the queue directory, so that every user whom `file_mode` allows to use the
  * files can also use the directory. Never removes a permission. */
 static mpq_status share_directory(struct mpq_queue *queue, mode_t file_mode,
@@ -182,10 +201,7 @@ static mpq_status create_queue(struct mpq_queue *queue, const struct mpq_open_ar
         return mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                         queue->path);
     if (occupied && contents.has_queue_files)
-        return mpq_fail(error, MPQ_NOT_A_QUEUE,
-                        "%s: the directory contains queue files but no `meta`; nothing was "
-                        "changed. Run `mpqueue repair` to restore it, or move the files elsewhere",
-                        queue->path);
+        return fail_lost_meta(queue, error);
     if (occupied)
         return mpq_fail(error, MPQ_NOT_A_QUEUE,
                         "%s: cannot create a queue in a directory that contains other files "
@@ -226,6 +242,7 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
         return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     queue->meta_inode = now.st_ino;
     queue->meta_device = now.st_dev;
+    queue->meta_mode = now.st_mode;
     struct mpq_meta_slot meta;
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)
@@ -373,7 +390,7 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only
     if (status == MPQ_OK && !directory_only)
         status = open_meta(queue, error);
     if (status == MPQ_EMPTY)
-        status = fail_no_queue(queue, "no file `meta`", error);
+        status = fail_no_meta(queue, error);
     if (status != MPQ_OK) {
         mpq_free(queue);
         return status;
@@ -408,7 +425,7 @@ static mpq_status open_and_attach(struct mpq_queue *queue, const struct mpq_open
             status = mpq_fail(error, MPQ_REMOVED, "%s: the queue was destroyed during creation",
                               queue->path);
         if (status == MPQ_EMPTY)
-            status = fail_no_queue(queue, "no file `meta`", error);
+            status = fail_no_meta(queue, error);
     }
     /* Compare the options before attach(), which may run recovery, so that an open with mismatched
      * options changes nothing. */

@@ -136,7 +136,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.interval_ns = now.interval_ns;
     args.options.interval_items = now.interval_items;
     args.options.max_members = now.max_members;
-    args.options.file_mode = now.file_mode;
+    args.options.file_mode = mpq_file_mode(queue);
     args.options.window_items = now.window_items;
     memcpy(args.options.codec, now.codec, sizeof now.codec);
     struct mpq_queue *opened;

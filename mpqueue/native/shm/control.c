@@ -130,8 +130,7 @@ static mpq_status create_temporary(struct mpq_queue *queue, uint64_t bytes, int 
     *fd = io->open(io, mpq_dir_fd(queue), "control-new", O_RDWR | O_CREAT | O_EXCL, 0600);
     if (*fd < 0)
         return mpq_fail_errno(error, "%s: cannot create the control file", queue->path);
-    if (io->chmod(io, *fd, queue->initial_options.file_mode) != 0 ||
-        io->allocate(io, *fd, bytes) != 0)
+    if (io->chmod(io, *fd, mpq_file_mode(queue)) != 0 || io->allocate(io, *fd, bytes) != 0)
         return mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)",
                               queue->path, (unsigned long long)bytes);
     return MPQ_OK;

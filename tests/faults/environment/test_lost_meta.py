@@ -70,3 +70,16 @@ def test_meta_is_not_restored_while_in_use_or_in_a_dry_run(spool: Path) -> None:
         mpqueue.repair(spool, dry_run=True)
     assert not (spool / "meta").exists()
     assert mpqueue.repair(spool).items == 1
+
+
+def test_dead_letters_without_meta_are_not_silently_absent(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"failed")
+        consumer.reserve().dead_letter("invalid")
+    (spool / "dead" / "meta").unlink()
+    with mpqueue.Queue(spool) as queue:
+        backup = spool.with_name("backup")
+        for read in (len, list, lambda _: mpqueue.backup(spool, backup)):
+            with pytest.raises(mpqueue.MpqueueError, match="mpqueue repair"):
+                read(queue.dead)
+    assert [finding.file for finding in mpqueue.verify(spool).findings] == ["dead/meta"]

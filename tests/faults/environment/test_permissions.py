@@ -315,3 +315,15 @@ def test_a_kill_before_any_chmod_does_not_lock_out_the_other_user(spool: Path) -
         if finished:
             break
     assert call > 8
+
+
+def test_new_files_stay_shared_after_chmod(spool: Path) -> None:
+    mpqueue.Queue(spool, segment_size=65536).close()
+    for path in spool.iterdir():
+        path.chmod(0o664)
+    existing = {path.stat().st_ino for path in spool.iterdir()}
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put_many([bytes(30_000)] * 5, atomic=False)
+        consumer.reserve().dead_letter()
+    files = [path.stat() for path in spool.rglob("*") if path.is_file()]
+    assert {file.st_mode & 0o777 for file in files if file.st_ino not in existing} == {0o660}
