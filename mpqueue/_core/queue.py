@@ -134,7 +134,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             with mpqueue.Queue("spool", codec="json") as q:
                 q.put({"task": "resize"})
                 with q.consumer() as consumer, consumer.reserve() as item:
-                    print(item.value)
+                    print(item.value, flush=True)
     """
 
     __module__ = "mpqueue"

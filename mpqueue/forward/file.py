@@ -26,6 +26,8 @@ class LinesFile:
         self._path = unquote(parts.path)
         if parts.netloc or not self._path or "\0" in self._path:
             raise ValueError(f"{url!r} does not name a local file; use file:/PATH")
+        if "#" in url:
+            raise ValueError(f"{url!r}: write # as %23 in a file name")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):
             raise ValueError(f"{url!r}: the only options are the integers max_bytes and backups")

@@ -201,3 +201,8 @@ def test_peek_and_export_report_undecryptable_items_and_continue(
         shown = [json.loads(line)["body"] for line in done.stdout.splitlines()]
         assert shown == ["1", "4", "5"]
         assert done.stderr.count(b"cannot be decrypted") == 2
+
+
+def test_an_empty_key_variable_does_not_disable_encryption(run: Run, path: str) -> None:
+    run("put", path, stdin=b"secret\n", code=2, MPQUEUE_KEY_FILE="")
+    assert not Path(path).exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -61,3 +62,35 @@ def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
         with pytest.raises(UsageError, match="another process"):
             next(batches)
         assert other.read(4) == b"two\n"
+
+
+@pytest.mark.parametrize(
+    ("form", "command"),
+    [
+        ("--frame=u32", "import"),
+        ("--null", "put --jsonl"),
+        ("--jsonl", "import --skip 1"),
+        ("--jsonl", "put --jsonl"),  # It would discard the deduplication key.
+    ],
+)
+def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str) -> None:
+    name, *options = command.split()
+    with (
+        mpqueue.Queue(tmp_path / "a", key_window=8) as a,
+        mpqueue.Queue(tmp_path / "b", key_window=8) as b,
+    ):
+        a.put_many([b"{}", b"{}"], keys=["1", "2"])
+        arguments = [*MPQUEUE, "get", a.path, "-n", "all", form]
+        with subprocess.Popen(arguments, stdout=subprocess.PIPE) as get:
+            put = subprocess.run([*MPQUEUE, name, b.path, *options], stdin=get.stdout, check=False)
+        assert (put.returncode, len(a), len(b)) == (2, 2, 0)
+
+
+def test_a_killed_get_leaves_no_fragment_in_the_pipe(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "a") as a:
+        a.put(BODIES[1])
+        with subprocess.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
+            select.select([get.stdout], [], [])
+            get.kill()
+            get.wait()
+            assert (get.communicate()[0], len(a)) == (BODIES[1] + b"\n", 1)

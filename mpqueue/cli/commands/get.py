@@ -192,6 +192,7 @@ class _ItemWriter:
                     f"item {item.id} contains the separator {self._separator.decode()!r} and would "
                     "be read as several items; it stays queued. Use --jsonl or --frame u32"
                 )
+            self._reader.make_room(len(body) + 1)
             framing.write_item(out, item, body, self._form, self._uuid, **self._fields)
             if self._reader.exists:
                 out.flush()

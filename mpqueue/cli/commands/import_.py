@@ -13,7 +13,7 @@ import mpqueue
 from mpqueue._model import extension
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues, stdin_pipe
 from mpqueue.codecs.registry import lookup
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError
 from mpqueue.reader import inspect
@@ -82,7 +82,8 @@ def run(args: argparse.Namespace) -> int:
             batches = _entries(foreign, queue.options.codec)
         else:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
-        importer = _Importer(queue, args.skip, args.allow_plaintext)
+        piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
+        importer = _Importer(queue, args.skip, args.allow_plaintext, piped)
         try:
             for entries in batches:
                 importer.put(entries)
@@ -107,7 +108,9 @@ class _Importer:
     items may share a key.
     """
 
-    def __init__(self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool) -> None:
+    def __init__(
+        self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool, piped: bool
+    ) -> None:
         self._queue = queue
         self._codec = queue.options.codec
         self._window = queue.options.key_window
@@ -116,6 +119,7 @@ class _Importer:
         self._ids: set[bytes] | None = None
         self._ticket: int | None = None
         self._to_skip = skip
+        self._piped = piped
         self._done = 0
         self._put = 0
         self._waited = False
@@ -125,6 +129,12 @@ class _Importer:
     def put(self, entries: Sequence[framing.Entry]) -> None:
         """Put the entries and flush them as the queue's durability policy requires."""
         first = min(self._to_skip, len(entries))
+        if not all(map(self._is_repeatable, entries[:first])):
+            raise exit_codes.UsageError(
+                "--skip would discard new items if this pipe comes from `mpqueue get`, which does "
+                "not repeat the items that were imported. Omit --skip in that case, and otherwise "
+                "redirect the input from a file"
+            )
         self._to_skip -= first
         self._done += first
         try:
@@ -142,6 +152,10 @@ class _Importer:
                 self._warn_of_repeats(entry, key)
         finally:
             self._flush()
+
+    def _is_repeatable(self, entry: framing.Entry) -> bool:
+        """Return whether a second run would see this entry again. Only exports name a codec."""
+        return not self._piped or entry.codec is not None
 
     def _flush(self) -> None:
         ticket, self._ticket = self._ticket, None
@@ -238,7 +252,12 @@ class _Importer:
                 if self._is_draining():
                     deadline = time.monotonic() + _STALL_S
                 elif time.monotonic() >= deadline:
-                    output.report(f"{self._stall_cause()}; resume with --skip {self._done}")
+                    remedy = f"resume with --skip {self._done}"
+                    if not self._is_repeatable(entry):
+                        remedy = (
+                            f"run `mpqueue get` again, or save other input in a file and {remedy}"
+                        )
+                    output.report(f"{self._stall_cause()}; {remedy}")
                     raise
                 if not self._waited:
                     self._waited = True

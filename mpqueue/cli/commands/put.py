@@ -187,7 +187,8 @@ def run(args: argparse.Namespace) -> int:
                 with open(args.file, "rb") as file:
                     batches = iter([[framing.Entry(file.read(max_size + 1), None, key)]])
             elif batches is None:
-                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from)
+                keyed = bool(queue.options.key_window)
+                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from, keyed)
             for entries in framing.decodable(batches, queue.options.codec):
                 writer.put(entries)
         except BaseException:

@@ -56,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Relay rows and print a summary. The exit code is 9 if the queue refused a row."""
-    if os.environ.get("MPQUEUE_KEY_FILE"):
+    if "MPQUEUE_KEY_FILE" in os.environ:
         raise exit_codes.UsageError(
             "MPQUEUE_KEY_FILE is set, but relay cannot encrypt; unset it to relay plaintext"
         )

@@ -96,7 +96,11 @@ def add_format(parser: argparse.ArgumentParser, default: str | None, export: boo
 
 
 def read_batches(
-    descriptor: int, form: str, max_size: int = FRAME_MAX, key_from: str | None = None
+    descriptor: int,
+    form: str,
+    max_size: int = FRAME_MAX,
+    key_from: str | None = None,
+    deduplicating: bool = False,
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
 
@@ -107,12 +111,22 @@ def read_batches(
         form: "lines", "null", "jsonl" or "u32".
         max_size: The largest allowed item in bytes, which bounds memory use.
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
+        deduplicating: Whether the queue uses deduplication keys, so that none may be discarded.
 
     Raises:
         UsageError: The input is malformed.
     """
+
+    def parse(value: Mapping[str, Any]) -> Entry:
+        if deduplicating and key_from is None and value.keys() & {"key", "key_base64"}:
+            raise InvalidEntry(
+                "has a deduplication key, which would be discarded (use `mpqueue import`, or pass "
+                "--key-from key)"
+            )
+        return parse_entry(value, key_from)
+
     if form == "jsonl":
-        return read_json_lines(descriptor, max_size, lambda value: parse_entry(value, key_from))
+        return read_json_lines(descriptor, max_size, parse)
     if form == "u32":
         batches = read_frames(descriptor, max_size)
     else:
@@ -127,7 +141,7 @@ def read_json_lines(
 ) -> Iterator[list[Entry]]:
     """Like `read_batches`, but convert each JSON object with `parse`. Blank lines are ignored."""
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
-    batches = _read_split(descriptor, b"\n", max_length, max_size)
+    batches = _read_split(descriptor, b"\n", max_length, max_size, text=True)
     return parse_batches(batches, lambda line: parse(_parse_object(line)) if line.strip() else None)
 
 
@@ -153,7 +167,7 @@ def parse_batches(
 
 
 def _read_split(
-    descriptor: int, separator: bytes, max_length: int, max_size: int
+    descriptor: int, separator: bytes, max_length: int, max_size: int, text: bool = False
 ) -> Iterator[list[bytes]]:
     pending: list[bytes] = []
     size = 0
@@ -170,6 +184,12 @@ def _read_split(
         if parts:
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
+        # Detect a binary format now. Searching it for a newline would consume all of its items.
+        if text and b"\0" in pending[-1]:
+            raise UsageError(
+                "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "
+                "it was written, such as --frame u32"
+            )
     if rest := b"".join(pending):
         yield [rest]
 
@@ -415,4 +435,4 @@ def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fi
         parts = struct.pack("<I", len(body)), body
     else:
         parts = body, SEPARATORS[form]
-    out.writelines(parts)
+    out.write(b"".join(parts))  # One write, so that an item and its separator stay together.

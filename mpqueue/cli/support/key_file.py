@@ -26,12 +26,19 @@ if TYPE_CHECKING:
 _AES = "+aes"
 
 
+def _file_name(text: str) -> str:
+    if not text:  # An unset shell variable must not turn encryption off.
+        raise argparse.ArgumentTypeError("the name is empty; name a file or unset MPQUEUE_KEY_FILE")
+    return text
+
+
 def add_key_file(parser: argparse.ArgumentParser) -> None:
     """Add the --key-file option."""
     parser.add_argument(
         "--key-file",
         metavar="FILE",
-        default=os.environ.get("MPQUEUE_KEY_FILE") or None,
+        type=_file_name,
+        default=os.environ.get("MPQUEUE_KEY_FILE"),
         help='file of encryption keys, one "ID HEX" pair per line; the last key encrypts new items '
         "(default: $MPQUEUE_KEY_FILE)",
     )

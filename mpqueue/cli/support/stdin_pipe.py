@@ -19,6 +19,12 @@ from mpqueue.cli.support.output import attribute_errors_to
 CHUNK = 1 << 20
 
 
+def is_stream(descriptor: int) -> bool:
+    """Return whether the descriptor is a pipe or a socket."""
+    mode = os.fstat(descriptor).st_mode
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+
+
 def chunks(descriptor: int) -> Iterator[bytes]:
     """Yield the input as it arrives.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import select
@@ -38,6 +39,13 @@ class Reader:
         self._socket = stat.S_ISSOCK(mode)
         self._reported = False
         self.exists = self._socket or stat.S_ISFIFO(mode)
+
+    def make_room(self, size: int) -> None:
+        """Try to enlarge a pipe to `size` bytes, so that a signal cannot cut such a write short."""
+        if self.exists and not self._socket and size > select.PIPE_BUF:
+            with contextlib.suppress(OSError, OverflowError):  # The system limits the size.
+                if size > fcntl.fcntl(self._descriptor, fcntl.F_GETPIPE_SZ):
+                    fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, size)
 
     def unread(self) -> int:
         """Return the number of unread bytes in a pipe.
