@@ -375,7 +375,7 @@ def _with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
         if id(handler) not in found:
             found[id(handler)] = handler
             for value in [getattr(handler, "target", None), *_attributes(handler)]:
-                group = value.values() if type(value) is dict else value
+                group: Any = value.values() if type(value) is dict else value
                 members = list(group) if type(value) in (dict, list, tuple, set) else [value]
                 pending += [each for each in members if isinstance(each, logging.Handler)]
     return [each for each in found.values() if isinstance(each, logging.Handler)]
