@@ -150,14 +150,17 @@ class _Snapshot:
     def lock_segments(self) -> bool:
         """Capture the end of the log and lock the segments. Later puts are not copied.
 
-        Return False if the consumer reclaimed a segment before it was locked. The caller must then
-        start again with read_acks(). Segments that are already locked stay locked.
+        Return False if the consumer reclaimed or trimmed a segment before it was locked. The caller
+        must then start again with read_acks(). Segments that are already locked stay locked.
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
         window, _ = layout.position_parts(self._control.consumer["window_position"])
         end = last + (offset >= layout.SEGMENT_FIRST)
-        self._lock(range(self._listed, end))
+        added = [number for number in range(self._listed, end) if number not in self._files]
+        self._lock(added)
+        if any(self._is_trimmed(number) for number in added if number in self._files):
+            return False
         first = max(window, self._control.values["oldest_generation"])
         if self._control.consumer["held_items"] and self._listed < window:
             first = self._listed
@@ -176,6 +179,10 @@ class _Snapshot:
                 descriptor = _open_locked(self._directory / layout.segment_name(generation))
                 if descriptor is not None:
                     self._files[generation] = descriptor
+
+    def _is_trimmed(self, generation: int) -> bool:
+        at = layout.SEGMENT_ROLL_A + layout.ROLL.offset("trimmed_bytes")
+        return any(os.pread(self._files[generation], 8, at))
 
     def _is_needed(self, generation: int, window_generation: int) -> bool:
         control = self._control

@@ -144,7 +144,7 @@ class _Follow(LoopState[T]):
 
 
 class _Drain(_Follow[T]):
-    """The iterator for drain(), which makes one pass over the queue in sequence order.
+    """The iterator for drain(), which makes one pass over the queue in the order of the puts.
 
     Requeued items get new sequence numbers beyond the end of the pass.
     """
@@ -157,10 +157,8 @@ class _Drain(_Follow[T]):
     def _reserve(self) -> Item[T] | None:
         deadline = None
         while True:
-            found, incomplete = self._consumer._reserve_range(self._first, self._end)
+            found, self._first, incomplete = self._consumer._reserve_range(self._first, self._end)
             item: Item[T] | None = found
-            if item is not None:
-                self._first = item.seq + 1
             if item is not None or not incomplete:
                 return item
             deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
@@ -193,7 +191,7 @@ class IterationMixin(Generic[T]):
         def close(self) -> None: ...
         def _at_end(self) -> bool: ...
         def _end_seq(self) -> int: ...
-        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, bool]: ...
+        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, int, bool]: ...
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.follow()

@@ -43,6 +43,7 @@ MARK_HELD: Final = 0x5A
 MARK_SETTLED: Final = 0x69
 MARKS: Final = (MARK_DELAYED, MARK_HELD, MARK_SETTLED)
 MARK_DUE_SHIFT: Final = 26
+HOLE: Final = 0x96
 
 FRAME_ALIGN: Final = 32
 FRAME_HEADER: Final = 48
@@ -189,7 +190,7 @@ ROLL = Layout(
     "mpq_roll",
     128,
     "magic:Q generation:Q base_seq:Q epoch:Q previous_end:Q previous_seq:Q durable_position:Q "
-    "entered_at:Q detached:Q reserved:6Q hash:Q",
+    "entered_at:Q detached:Q trimmed_bytes:Q reserved:5Q hash:Q",
 )
 
 WATERMARK = Layout("mpq_watermark", 32, "position:Q items:Q epoch:Q hash:Q")

@@ -59,3 +59,10 @@ def is_held(state: int, settled_marks: int) -> bool:
     if code != layout.MARK_SETTLED:
         return code != 0
     return (decode(state) or Mark()).number > settled_marks
+
+
+def hole_bytes(state: int) -> int:
+    """Return the size of the hole that a frame with this state word begins, or 0."""
+    units = state >> PAYLOAD_SHIFT
+    valid = state & 0xFFF == _check_bits(units) << 8 | layout.HOLE
+    return units * layout.FRAME_ALIGN if valid else 0

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpqueue._model import layout
+from mpqueue._model import layout, mark
 from mpqueue._util import descriptors
 from mpqueue.reader.files import (
     SEGMENT_NAME,
@@ -38,6 +38,7 @@ class Roll(NamedTuple):
     durable_position: int
     entered_at: int
     detached: int
+    trimmed_bytes: int
 
 
 class Watermark(NamedTuple):
@@ -46,6 +47,11 @@ class Watermark(NamedTuple):
     position: int = 0
     items: int = 0
     epoch: int = 0
+
+
+def allocated_bytes(file: os.stat_result) -> int:
+    """Return the size of a segment file without its holes."""
+    return min(file.st_size, file.st_blocks * 512)
 
 
 def list_segments(directory: Path) -> dict[int, str]:
@@ -115,9 +121,10 @@ class SegmentFile:
             seed = layout.header_seed(self._hash_seed, self.generation, offset)
             if xxh64(raw[8:32], seed) != frame["header_hash"]:
                 return
-            if not frame["flags"] & layout.FLAG_PAD:
+            hole = mark.hole_bytes(frame["state"])
+            if not hole and not frame["flags"] & layout.FLAG_PAD:
                 yield frame, offset
-            offset += layout.frame_extent(frame["ext_length"], frame["length"])
+            offset += hole or layout.frame_extent(frame["ext_length"], frame["length"])
 
     def discard_buffer(self) -> None:
         """Discard the buffer, so that the next read returns the current file contents."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from mpqueue._model import layout
+from mpqueue._model import layout, mark
 from mpqueue.reader.files import xxh64
 from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, PAD, TORN, Frame, Source
 from mpqueue.reader.segment import SegmentFile
@@ -124,6 +124,10 @@ class SegmentScan:
                     yield from self._missing(until, hole, pads)
                     hole = pads
                 offset = pads or found or window_at
+                continue
+            if state & 0xFF == layout.HOLE and extent <= mark.hole_bytes(state) <= size - offset:
+                offset += mark.hole_bytes(state)
+                self.end = hole = offset
                 continue
             code = codes[state & 0xFF]
             if flags & layout.FLAG_PAD:

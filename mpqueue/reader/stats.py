@@ -23,7 +23,7 @@ from mpqueue._model import layout, sizing, stats
 from mpqueue.reader.control import Control, is_kept, member_entries, ring_entry
 from mpqueue.reader.delays import read_delays
 from mpqueue.reader.inspect import Inspection
-from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments
+from mpqueue.reader.segment import QUEUE_FILE_NAME, allocated_bytes, list_segments
 
 # A flag in the size field of a segment's entry in the control file. It marks a corrupt segment,
 # which is never reused.
@@ -273,7 +273,8 @@ def _disk_bytes(path: Path) -> int:
             with contextlib.suppress(FileNotFoundError):
                 found = entry.stat(follow_symlinks=False)
                 if stat.S_ISREG(found.st_mode) and not (preparing and found.st_nlink > 1):
-                    total += found.st_size
+                    segment = entry.name.startswith("segment-")
+                    total += allocated_bytes(found) if segment else found.st_size
     return total
 
 
@@ -305,4 +306,4 @@ def _detached(path: Path, control: Control) -> Iterator[tuple[int, int]]:
     for generation, name in list_segments(path).items():
         if generation < control.values["oldest_generation"] and not is_kept(control, generation):
             with contextlib.suppress(FileNotFoundError):
-                yield generation, (path / name).stat().st_size
+                yield generation, allocated_bytes((path / name).stat())

@@ -124,8 +124,9 @@ class StoreConsumer(IterationMixin[T], Generic[T]):
             if item is not None or not self._wait_for_more(deadline):
                 return item
 
-    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, bool]:
-        return _received(self._next(deliver=True, seqs=range(first, end))), False
+    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, int, bool]:
+        item = _received(self._next(deliver=True, seqs=range(first, end)))
+        return item, first if item is None else item.seq + 1, False
 
     def _end_seq(self) -> int:
         with self._lock:

@@ -98,7 +98,7 @@ static MPQ_NOINLINE void settle_entry_slow(struct mpq_consumer *consumer, struct
         return;
     }
     if (before == MPQ_ENTRY_MOVING)
-        consumer->moving--;
+        mpq_count_moving(consumer, -1);
     if (entry->heap_index != 0)
         mpq_heap_remove(mpq_heap_of(consumer, entry), entry);
     entry->state = MPQ_ENTRY_SETTLED;

@@ -364,8 +364,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
 }
 
 /* ---- the cursor writer thread, which is started on demand. It syncs acks and frees segments. It
- * also ends delays, so that other processes see correct counts while the application is busy.
- * Under the interval policy, it flushes the overdue items of producers that have died. */
+ * also ends delays and leases, so that other processes see correct counts while the application is
+ * busy. Under the interval policy, it flushes the overdue items of producers that have died. */
 
 static uint64_t window_generation(const struct mpq_consumer *consumer)
 {
@@ -417,8 +417,8 @@ static void writer_idle(struct mpq_consumer *consumer)
     const bool unreclaimed = has_unreclaimed(consumer);
     uint64_t ns = mpq_min64(unreclaimed ? RECLAIM_RETRY_NS : FOREVER_NS,
                             mpq_interval_check_ns(consumer->queue));
-    consumer->writer_deadline = mpq_heap_min(&consumer->delays);
-    if (consumer->delays.count != 0) {
+    consumer->writer_deadline = mpq_next_deadline(consumer);
+    if (consumer->writer_deadline != UINT64_MAX) {
         const uint64_t now = mpq_now(consumer);
         const uint64_t left = mpq_max64(consumer->writer_deadline, now + DELAY_CHECK_MIN_NS) - now;
         ns = mpq_min64(ns, mpq_min64(left, DELAY_CHECK_MAX_NS));
@@ -438,9 +438,9 @@ static void *writer_main(void *argument)
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
     while (!consumer->writer_stop) {
-        if (consumer->delays.count != 0) {
+        if (mpq_next_deadline(consumer) != UINT64_MAX) {
             mpq_mutex_unlock(&consumer->mutex);
-            (void)mpq_delays_poll(consumer, NULL);
+            (void)consumer->poll_deadlines(consumer, NULL);
             mpq_mutex_lock(&consumer->mutex);
             if (consumer->writer_stop)
                 break;
@@ -504,7 +504,7 @@ static MPQ_INLINE void request_work(struct mpq_consumer *consumer, bool dirty)
     const bool persist =
         (durability == MPQ_DURABILITY_GROUP || durability == MPQ_DURABILITY_INTERVAL) && dirty &&
         !consumer->writer_sync_requested;
-    const uint64_t deadline = mpq_heap_min(&consumer->delays);
+    const uint64_t deadline = mpq_next_deadline(consumer);
     if (MPQ_LIKELY(!reclaim && !persist && deadline >= consumer->writer_deadline) ||
         consumer->writer_stop || mpq_load(control->poison_errno) != 0)
         return;

@@ -59,3 +59,20 @@ void mpq_heap_free(mpq_io *io, struct mpq_heap *heap)
     io->free(io, heap->nodes);
     *heap = (struct mpq_heap){0};
 }
+
+static const struct mpq_heap_node *search(const struct mpq_heap *heap, uint64_t index, uint64_t key)
+{
+    if (index > heap->count)
+        return NULL;
+    if (heap->nodes[index].key >= key)
+        return &heap->nodes[index];
+    const struct mpq_heap_node *left = search(heap, 2 * index, key);
+    const struct mpq_heap_node *right = search(heap, 2 * index + 1, key);
+    return left == NULL || (right != NULL && right->key < left->key) ? right : left;
+}
+
+struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t key)
+{
+    const struct mpq_heap_node *node = search(heap, 1, key);
+    return node != NULL ? node->entry : NULL;
+}

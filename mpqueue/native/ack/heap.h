@@ -24,6 +24,10 @@ void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t key);
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry);
 void mpq_heap_free(mpq_io *io, struct mpq_heap *heap);
 
+/* Returns the entry with the lowest key that is at least `key`, or NULL. The time is proportional
+ * to the number of lower keys. */
+struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t key);
+
 /* Returns the lowest key, or UINT64_MAX if the heap is empty. */
 static inline uint64_t mpq_heap_min(const struct mpq_heap *heap)
 {

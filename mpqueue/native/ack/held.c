@@ -102,17 +102,34 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
     memmove(segment, segment + 1, (size_t)(end - segment) * sizeof *segment);
 }
 
+bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
+                         const struct mpq_held_segment *segment)
+{
+    const struct mpq_queue *queue = consumer->queue;
+    const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
+    /* Delayed items are left to compaction, unless it has fallen behind. */
+    const uint32_t quarters = segment->active != 0 ? 1 : 3;
+    return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
+           segment->items != 0 && segment->mapping != NULL &&
+           segment->generation < mpq_load(queue->control->oldest_generation) &&
+           2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
+}
+
 void mpq_held_count_detached(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_control *control = consumer->queue->control;
+    struct mpq_queue *queue = consumer->queue;
     struct mpq_held *held = &consumer->held;
-    const uint32_t count = index_of_generation(held, mpq_load(control->oldest_generation));
-    held->unfreed = false;
-    for (uint32_t i = 0; i < count; i++)
-        held->unfreed |= held->segments[i].items == 0;
-    atomic_store(&control->held_segments, count);
+    uint64_t bytes = 0;
+    held->detached = index_of_generation(held, mpq_load(queue->control->oldest_generation));
+    for (uint32_t i = 0; i < held->detached; i++)
+        bytes += mpq_detached_bytes(queue, held->segments[i].trimmed_bytes);
+    mpq_detached_publish(queue, bytes);
     mpq_held_check_disk(consumer);
+    held->unfreed = false;
+    for (uint32_t i = 0; i < held->detached; i++)
+        held->unfreed |=
+            held->segments[i].items == 0 || mpq_held_needs_trim(consumer, &held->segments[i]);
 }
 
 void mpq_held_check_disk(struct mpq_consumer *consumer)
@@ -380,18 +397,30 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
     const int by = (int)mpq_entry_matches(entry, true) - (before != MPQ_ENTRY_DELAYED);
     if (by != 0)
         count_active(consumer, segment, entry, by);
-    if (entry->state != MPQ_ENTRY_SETTLED)
-        return;
-    segment->items--;
-    segment->bytes -= entry->extent;
-    consumer->record.held_items--;
-    if (segment->items == 0 &&
-        segment->generation < MPQ_POSITION_GEN(consumer->record.window_position))
-        consumer->held.emptied = true;
-    if (entry->seq == consumer->record.first_held) {
+    const bool settled = entry->state == MPQ_ENTRY_SETTLED;
+    if (settled) {
+        segment->items--;
+        segment->bytes -= entry->extent;
+        consumer->record.held_items--;
+    }
+    if (segment->generation < MPQ_POSITION_GEN(consumer->record.window_position))
+        consumer->held.emptied |= segment->items == 0 || mpq_held_needs_trim(consumer, segment);
+    if (settled && entry->seq == consumer->record.first_held) {
         const struct mpq_entry *next = next_held(consumer, entry->seq, false);
         consumer->record.first_held = next != NULL ? next->seq : 0;
     }
+}
+
+struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key)
+{
+    const struct mpq_heap *ready = &consumer->ready;
+    if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key)
+        return mpq_heap_search(ready, key);
+    /* The remaining keys are seqs, so the search need not visit the entries with lower keys. */
+    struct mpq_entry *entry = mpq_entry_next(consumer, key, true);
+    while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key))
+        entry = mpq_entry_next(consumer, entry->seq + 1, true);
+    return entry;
 }
 
 void mpq_held_unmap(struct mpq_consumer *consumer)

@@ -20,6 +20,7 @@ struct mpq_held_segment { /* a segment that has marks */
     uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 */
+    uint64_t trimmed_bytes; /* as in the roll record; see trim.c */
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
 };
 
@@ -30,10 +31,22 @@ struct mpq_held {
     uint64_t first_active; /* the lowest seq of a held entry that is not delayed, or 0 */
     uint64_t marks_end; /* All marks are below this position. */
     uint32_t reads; /* uses of the mappings since their pages were last released */
+    uint32_t detached; /* the number of detached segments, including trimmed ones */
     bool disk_short; /* See mpq_held_check_disk(). */
-    bool emptied; /* A segment below the ack window has lost its last held item. */
-    bool unfreed; /* A segment without held items has not been freed yet. */
+    bool emptied; /* A segment below the ack window can be freed or trimmed. */
+    bool unfreed; /* Reclamation had to leave such a segment as it is. */
 };
+
+/* Returns the space that the segment's held items would take after compaction, which adds the
+ * original ID, the attempts and the due time to each. */
+static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
+{
+    return segment->bytes + (uint64_t)segment->items * 64;
+}
+
+/* Returns true if detached segments take up too much space, and this one is at most half full. */
+bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
+                         const struct mpq_held_segment *segment);
 
 /* Returns the record of a segment, or NULL. The pointer is valid until a record is added or
  * removed. */
@@ -45,7 +58,7 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
-/* Updates control->held_segments and `unfreed`. */
+/* Updates control->held_segments, `detached` and `unfreed`. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
 /* Sets `disk_short` if the detached segments take up a large part of the disk space that is left.
@@ -79,6 +92,9 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 /* Returns the unsettled entry with the lowest seq that is at least `seq`, whether it is held or in
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
+
+/* Returns the ready entry with the lowest key that is at least `key`, or NULL. */
+struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);

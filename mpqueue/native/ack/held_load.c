@@ -21,15 +21,6 @@
 #include "ack/recount.h"
 #include "ack/timer.h"
 
-static struct mpq_frame_iter frames_below_window(const struct mpq_consumer *consumer,
-                                                 const struct mpq_segment *mapping)
-{
-    const uint64_t end = consumer->record.window_position;
-    return (struct mpq_frame_iter){
-        .segment = mapping,
-        .limit = mapping->generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
-}
-
 static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_result *item,
                             uint64_t position, struct mpq_error *error)
 {
@@ -58,7 +49,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
 static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                                uint64_t *next_seq, struct mpq_error *error)
 {
-    struct mpq_frame_iter iter = frames_below_window(consumer, segment->mapping);
+    struct mpq_frame_iter iter =
+        mpq_frames_below(segment->mapping, consumer->record.window_position);
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && mpq_frame_next(consumer->queue, &iter)) {
         const struct mpq_frame *header = &iter.frame.header;
@@ -94,7 +86,7 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
         struct mpq_segment *mapping = consumer->held.segments[i].mapping;
         if (mapping == NULL)
             continue;
-        struct mpq_frame_iter iter = frames_below_window(consumer, mapping);
+        struct mpq_frame_iter iter = mpq_frames_below(mapping, consumer->record.window_position);
         while (mpq_frame_next(queue, &iter))
             ;
         if (iter.corrupt_to == 0)
@@ -156,7 +148,10 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             mpq_held_segment_add(consumer, generation, next_seq, error);
         if (segment == NULL) {
             status = error->status;
-        } else if (read_marks && segment->mapping != NULL) {
+            break;
+        }
+        segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
+        if (read_marks && segment->mapping != NULL) {
             status = load_segment(consumer, segment, &next_seq, error);
             mpq_release_pages(queue->io, segment->mapping->base, segment->mapping->bytes);
         }

@@ -37,6 +37,12 @@ struct mpq_isolation { /* see retry/isolation.c */
     bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };
 
+struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
+    uint64_t end; /* All copies are below this position. */
+    uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
+    uint64_t last_key; /* No copy has had a higher key in the ready heap. */
+};
+
 struct mpq_consumer {
     struct mpq_queue *queue;
     uint64_t incarnation; /* identifies the member that opened this consumer */
@@ -61,6 +67,7 @@ struct mpq_consumer {
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     struct mpq_isolation isolation;
+    struct mpq_copies copies;
     uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
@@ -69,7 +76,7 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a sparse segment. */
-    bool compacted; /* A batch was moved, so a ready item takes precedence over the next batch. */
+    uint64_t compacted; /* the capacity of the batches that were moved since the last delivery */
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
@@ -108,7 +115,9 @@ struct mpq_consumer {
     pthread_t writer_thread;
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
-    uint64_t writer_deadline; /* The writer checks the delays no later than this time. */
+    uint64_t writer_deadline; /* The writer checks the deadlines no later than this time. */
+    /* mpq_deadlines_poll(), which belongs to a higher layer than the writer. */
+    mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
     uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */
 
@@ -140,6 +149,15 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     struct mpq_entry *entry = mpq_window_entry(consumer, seq);
     struct mpq_entry *held = MPQ_LIKELY(entry->seq == seq) ? NULL : mpq_held_find(consumer, seq);
     return held != NULL ? held : entry;
+}
+
+/* Adjusts the number of entries in state MPQ_ENTRY_MOVING, and publishes the number of entries that
+ * are neither ready nor in flight. */
+static inline void mpq_count_moving(struct mpq_consumer *consumer, int by)
+{
+    consumer->moving += (uint32_t)by;
+    mpq_store(consumer->queue->control->delayed_items,
+              (uint64_t)consumer->delays.count + consumer->moving);
 }
 
 /* Returns the heap that contains the entry. Its heap_index must not be 0. */

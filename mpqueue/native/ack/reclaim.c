@@ -3,6 +3,7 @@
  * The ring is the series of consecutive segments from oldest_generation to the tail. A segment
  * leaves the ring once the window start has passed it. If it still has held items, it is detached:
  * its file stays until those items are settled, and the segments after it are freed as usual.
+ * See trim.c and retry/compaction.c for how the space of detached segments is limited.
  *
  * I1. A segment is freed only if it is below the window start of both cursor slots, and both slots
  *     have committed all of its settled marks.
@@ -27,6 +28,7 @@
 #include "log/segment_check.h"
 #include "producer/dedup_file.h"
 #include "ack/inflight.h"
+#include "ack/trim.h"
 
 #define KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
 
@@ -117,20 +119,24 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
     (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
 }
 
-/* Returns true if the `retain` option requires a settled segment to be kept for longer. The
- * retention period starts at the first call, which sets *since, and ends early if producers need
- * the space. */
-static bool retained(struct mpq_queue *queue, uint64_t *since)
+/* Returns true if the `retain` option is set and producers do not need the space. */
+static bool may_retain(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    const uint64_t retain = mpq_load(control->retain_ns);
-    if (retain == 0 || mpq_load(control->space_waiting) != 0 ||
-        !mpq_ring_has_space(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 2))
+    return mpq_load(control->retain_ns) != 0 && mpq_load(control->space_waiting) == 0 &&
+           mpq_ring_has_space(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 2);
+}
+
+/* Returns true if the `retain` option requires a settled segment to be kept for longer. The
+ * retention period starts at the first call, which sets *since. */
+static bool retained(struct mpq_queue *queue, uint64_t *since)
+{
+    if (!may_retain(queue))
         return false;
     const uint64_t now = queue->io->wall_ns(queue->io);
     if (*since == 0)
         *since = now;
-    return now - *since < retain;
+    return now - *since < mpq_load(queue->control->retain_ns);
 }
 
 static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
@@ -180,15 +186,13 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     return true;
 }
 
-/* Frees or detaches the segments of the ring below generation `end`. Returns true if it freed
- * any. A detached segment does not count as freed. */
-static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
+/* Frees or detaches the segments of the ring below generation `end`. */
+static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
     const uint64_t first = mpq_load(control->oldest_generation);
     uint64_t oldest = first;
-    bool freed = false;
     struct mpq_error error;
     while (oldest < end && !retained_in_ring(queue, oldest)) {
         const bool needed = is_needed(consumer, oldest);
@@ -201,13 +205,11 @@ static bool advance_ring(struct mpq_consumer *consumer, uint64_t end)
         }
         mpq_counter_add(control->held_segments, needed);
         atomic_store(&control->oldest_generation, ++oldest);
-        freed |= !needed;
         if (!kept)
             unlink_again(queue, oldest - 1);
         expire_kept(queue, oldest);
         mpq_store(control->unreclaimed, 0);
     }
-    return freed;
 }
 
 /* Returns the first detached segment after generation `after` that can be freed now, or 0. */
@@ -226,8 +228,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
-/* Frees the detached segments whose held items are all settled. Returns true if it freed any. */
-static bool free_detached(struct mpq_consumer *consumer)
+/* Frees the detached segments whose held items are all settled. */
+static void free_detached(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_error error;
@@ -240,7 +242,18 @@ static bool free_detached(struct mpq_consumer *consumer)
         (void)is_needed(consumer, generation);
         freed = true;
     }
-    return freed;
+}
+
+/* Records that reclamation has reached generation `end`. Returns true if a detached segment remains
+ * to be freed or trimmed. */
+static bool count_detached(struct mpq_consumer *consumer, uint64_t end)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    consumer->reclaimed = mpq_max64(consumer->reclaimed, end);
+    mpq_held_count_detached(consumer);
+    const bool unfreed = consumer->held.unfreed;
+    mpq_mutex_unlock(&consumer->mutex);
+    return unfreed;
 }
 
 static void reclaim_segments(struct mpq_consumer *consumer)
@@ -252,16 +265,18 @@ static void reclaim_segments(struct mpq_consumer *consumer)
         return;
     const uint64_t end =
         MPQ_POSITION_GEN(mpq_min64(consumer->slot_position[0], consumer->slot_position[1]));
-    bool freed = advance_ring(consumer, end);
-    freed |= mpq_load(control->poison_errno) == 0 && free_detached(consumer);
+    const uint64_t used = mpq_ring_used(queue, 0);
+    advance_ring(consumer, end);
+    if (mpq_load(control->poison_errno) == 0)
+        free_detached(consumer);
+    if (count_detached(consumer, end) && !may_retain(queue)) {
+        mpq_trim(consumer);
+        (void)count_detached(consumer, end);
+    }
     mpq_guarded_lock(queue);
     mpq_segments_evict_freed(queue);
     mpq_guarded_unlock(queue);
-    mpq_mutex_lock(&consumer->mutex);
-    consumer->reclaimed = mpq_max64(consumer->reclaimed, end);
-    mpq_held_count_detached(consumer);
-    mpq_mutex_unlock(&consumer->mutex);
-    if (freed)
+    if (mpq_ring_used(queue, 0) != used)
         mpq_wake(queue, &control->space_event, &control->space_waiting);
 }
 

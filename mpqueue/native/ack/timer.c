@@ -7,7 +7,7 @@
  * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
  * I2. The scan treats an item as due only if its deadline is at most delays_checked_ns. Every
  *     earlier item with the same due time is then ready too, so such items are delivered in order.
- * I3. control->delayed_items is the number of delayed entries. */
+ * I3. control->delayed_items is the number of entries that are delayed or being moved. */
 #include "ack/timer.h"
 
 #include "log/frame.h"
@@ -24,8 +24,7 @@ uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns)
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t deadline =
-        mpq_min64(mpq_heap_min(&consumer->leases), mpq_heap_min(&consumer->delays));
+    const uint64_t deadline = mpq_next_deadline(consumer);
     if (deadline == UINT64_MAX)
         return UINT64_MAX;
     return deadline - mpq_min64(deadline, mpq_now(consumer));
@@ -139,7 +138,7 @@ static void set_state(struct mpq_consumer *consumer, struct mpq_entry *entry,
 {
     const enum mpq_entry_state before = entry->state;
     entry->state = (uint8_t)state;
-    mpq_store(consumer->queue->control->delayed_items, consumer->delays.count);
+    mpq_count_moving(consumer, 0);
     if (entry->held)
         mpq_held_update(consumer, entry, before);
 }
@@ -161,16 +160,24 @@ void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
     set_state(consumer, entry, state);
 }
 
-uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_frame_info info;
-    const struct mpq_segment *segment =
-        entry->copied && !consumer->ordered ? read_header(consumer, entry, &info) : NULL;
+    const struct mpq_segment *segment = read_header(consumer, entry, &info);
     if (segment == NULL)
         return entry->seq;
     const uint8_t *ext = segment->base + MPQ_POSITION_OFF(entry->position) + MPQ_FRAME_HEADER;
     return mpq_original_seq(consumer->queue, ext, info.header.ext_length, entry->seq);
+}
+
+uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    if (MPQ_LIKELY(!entry->copied) || consumer->ordered)
+        return entry->seq;
+    const uint64_t key = mpq_entry_original_seq(consumer, entry);
+    consumer->copies.last_key = mpq_max64(consumer->copies.last_key, key);
+    return key;
 }
 
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -188,15 +195,6 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
     }
     consumer->delays_checked_ns = now;
     return MPQ_OK;
-}
-
-mpq_status mpq_delays_poll(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    if (consumer->delays.count != 0)
-        status = mpq_delays_expire(consumer, error);
-    MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return status;
 }
 
 static void end_retry_delays(struct mpq_consumer *consumer)

@@ -15,6 +15,12 @@ static inline uint64_t mpq_now(const struct mpq_consumer *consumer)
 /* Returns the deadline that is `ns` nanoseconds from now. */
 uint64_t mpq_deadline_after(const struct mpq_consumer *consumer, uint64_t ns);
 
+/* Returns the earliest deadline, or UINT64_MAX if there is none. */
+static inline uint64_t mpq_next_deadline(const struct mpq_consumer *consumer)
+{
+    return mpq_min64(mpq_heap_min(&consumer->leases), mpq_heap_min(&consumer->delays));
+}
+
 /* Returns the nanoseconds until the earliest deadline, or UINT64_MAX if there is none. */
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 
@@ -47,15 +53,15 @@ void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uin
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
                    enum mpq_entry_state state);
 
-/* Returns the key in consumer->ready for an item that has become due. This is the seq that the item
+/* Returns the seq that a marked item had before any move. */
+uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
+/* Returns the key in consumer->ready for a ready item. This is the seq that the item
  * had before any compaction, so that items with the same due time stay in the order of their puts.
  */
 uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error);
-
-/* Like mpq_delays_expire(), but the caller holds no lock. */
-mpq_status mpq_delays_poll(struct mpq_consumer *consumer, struct mpq_error *error);
 
 #endif

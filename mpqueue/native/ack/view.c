@@ -67,10 +67,10 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
     const uint64_t generation = item->segment->generation;
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))
         return true;
-    /* A segment that has left the ring is freed only after its last held item is settled. */
+    /* In a segment that has left the ring, only the frames of held items are preserved. */
     const bool local = mpq_consumer_lock_if_local(consumer);
-    const struct mpq_held_segment *held = mpq_held_segment(consumer, generation);
-    const bool intact = held != NULL && held->items != 0;
+    const struct mpq_entry *entry = mpq_held_find(consumer, item->seq);
+    const bool intact = entry != NULL && entry->state != MPQ_ENTRY_SETTLED;
     mpq_consumer_unlock_if_local(consumer, local);
     return intact;
 }

@@ -9,6 +9,7 @@
  * I1. Every entry from the window start up to read_seq fits in the window. */
 #include "ack/window.h"
 
+#include "log/segment.h"
 #include "ack/attempts.h"
 
 struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
@@ -24,15 +25,16 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
     return entry;
 }
 
-/* Returns true if the read position is at least two segments ahead of the entry, and items in
- * flight take up at most half of the space in between. A large batch that is in flight is not held,
- * because holding it would free nothing. */
+/* Returns true if the read position is at least two segments ahead of the entry, or one if
+ * max_segments allows no more, and items in flight take up at most half of the space in between. A
+ * large batch that is in flight is not held, because holding it would free nothing. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    const uint64_t segments =
-        MPQ_POSITION_GEN(consumer->read_position) - MPQ_POSITION_GEN(entry->position);
-    return MPQ_UNLIKELY(segments >= 2) &&
-           2 * consumer->in_flight_bytes <= segments * consumer->queue->segment_size;
+    const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);
+    const uint64_t segments = generation - MPQ_POSITION_GEN(entry->position);
+    return MPQ_UNLIKELY(segments != 0) &&
+           2 * consumer->in_flight_bytes <= segments * consumer->queue->segment_size &&
+           (segments >= 2 || !mpq_ring_has_space(consumer->queue, generation + 1));
 }
 
 static MPQ_NOINLINE mpq_status hold(struct mpq_consumer *consumer, struct mpq_entry *entry,

@@ -153,14 +153,21 @@ void mpq_release_pages(mpq_io *io, void *address, size_t bytes)
     (void)io->advise(io, address, bytes, MADV_DONTNEED);
 }
 
-void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
+void mpq_release_mapped_blocks(mpq_io *io, uint8_t *base, uint64_t from, uint64_t to)
 {
     const uint64_t page = (uint64_t)sysconf(_SC_PAGESIZE);
     from = (from + page - 1) / page * page;
+    to = to / page * page;
+    if (from < to)
+        (void)io->advise(io, base + from, to - from, MADV_REMOVE);
+}
+
+void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes)
+{
     uint8_t *base = from < file_bytes ? io->map(io, fd, file_bytes, true) : NULL;
     if (base == NULL)
         return;
-    (void)io->advise(io, base + from, file_bytes - from, MADV_REMOVE);
+    mpq_release_mapped_blocks(io, base, from, file_bytes);
     io->unmap(io, base, file_bytes);
 }
 

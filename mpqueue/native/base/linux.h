@@ -45,6 +45,9 @@ void mpq_release_pages(mpq_io *io, void *address, size_t bytes);
  * The range then reads as zeros. Does nothing if the filesystem cannot create holes. */
 void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes);
 
+/* Like mpq_release_blocks(), for the whole pages between two offsets of a writable mapping. */
+void mpq_release_mapped_blocks(mpq_io *io, uint8_t *base, uint64_t from, uint64_t to);
+
 /* Returns true if a memory access by this thread caused the SIGBUS. Async-signal-safe. */
 bool mpq_signal_is_fault(const siginfo_t *info);
 

@@ -26,6 +26,8 @@
 #include "ack/reclaim.h"
 #include "ack/recount.h"
 #include "retry/dead_letter.h"
+#include "retry/lease.h"
+#include "consumer/copies.h"
 #include "consumer/notify_fd.h"
 
 static bool window_is_corrupt(const struct mpq_queue *queue)
@@ -74,6 +76,8 @@ static mpq_status load_state(struct mpq_consumer *consumer, struct mpq_error *er
     status = mpq_cursor_attach(consumer, error);
     if (status == MPQ_OK)
         status = mpq_held_load(consumer, error);
+    if (status == MPQ_OK)
+        status = mpq_copies_load(consumer, error);
     if (status == MPQ_OK && recount)
         mpq_recount(consumer);
     mpq_store(control->read_seq, consumer->read_seq);
@@ -164,6 +168,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         consumer->cursor_file.number = consumer->notify_file.number = -1;
         consumer->entry_mask = table - 1;
         consumer->writer_deadline = UINT64_MAX;
+        consumer->poll_deadlines = mpq_deadlines_poll;
         consumer->entries = io->alloc(io, table * sizeof *consumer->entries);
         consumer->cursor_buffer =
             io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));

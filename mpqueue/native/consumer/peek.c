@@ -11,8 +11,10 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
+#include "retry/dead_letter.h"
 #include "retry/lease.h"
-#include "consumer/reserve.h"
+#include "consumer/copies.h"
+#include "consumer/scan.h"
 
 #define DISCARD_BATCH 1024u /* items that are scanned before they are discarded */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)
@@ -20,14 +22,12 @@
 static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
                        uint32_t *found, struct mpq_error *error)
 {
-    uint64_t seq = mpq_heap_min(&consumer->ready);
-    for (struct mpq_entry *entry;
-         *found < count && (entry = mpq_entry_next(consumer, seq, true)) != NULL;
-         seq = entry->seq + 1) {
+    uint64_t key = 0;
+    for (struct mpq_entry *entry; *found < count && (entry = mpq_ready_from(consumer, key)) != NULL;
+         key = mpq_heap_key(&consumer->ready, entry) + 1) {
         /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
          * lost or moves them to the dead-letter queue. */
-        if (entry->state == MPQ_ENTRY_READY &&
-            !(entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts)) &&
+        if (!(entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts)) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;
     }
@@ -40,6 +40,8 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     status = mpq_process_deadlines(consumer, error);
     consumer->peeking = true;
+    if (status == MPQ_OK && mpq_copies_due(consumer))
+        status = mpq_copies_scan(consumer, error);
     while (status == MPQ_OK && consumer->ready.count < count)
         status = mpq_scan_ahead(consumer, error);
     consumer->peeking = false;
@@ -51,10 +53,11 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     return status;
 }
 
-/* Discards the scanned items in [first, end) that are ready or delayed. Returns their number. */
+/* Discards the scanned items in [first, end) that are ready or delayed, and those whose
+ * dead letter could not be stored. Returns their number. */
 static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, uint64_t end)
 {
-    uint64_t dropped = 0;
+    uint64_t dropped = mpq_dead_letter_discard(consumer, end);
     for (const struct mpq_entry *entry = mpq_entry_next(consumer, first, false);
          entry != NULL && entry->seq < end; entry = mpq_entry_next(consumer, entry->seq + 1, false))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {

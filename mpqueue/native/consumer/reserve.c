@@ -6,8 +6,6 @@
  * I1. The header and body checksums are verified before an item is delivered.
  * I2. The attempt is counted in the control file before the item is delivered, unless the
  *     consumer has called mpq_supervise(). */
-#include "consumer/reserve.h"
-
 #include <string.h>
 
 #include "base/error.h"
@@ -23,6 +21,7 @@
 #include "retry/dead_letter.h"
 #include "retry/isolation.h"
 #include "retry/lease.h"
+#include "consumer/copies.h"
 #include "consumer/notify_fd.h"
 #include "consumer/reserve_fast.h"
 #include "consumer/reserve_wait.h"
@@ -49,7 +48,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
         mpq_attempts_defer(consumer, entry);
     mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
-    consumer->compacted = false;
+    consumer->compacted = 0;
 }
 
 /* Reads an item that is ready for redelivery. */
@@ -64,64 +63,49 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-static mpq_status next_in_range(struct mpq_consumer *consumer, const struct mpq_range *range,
+/* Sets range->next for the item that it finds. */
+static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
-    if (consumer->ready.count != 0) {
-        /* Search the entries, because the heap cannot be traversed in seq order. */
-        const uint64_t first = mpq_max64(range->first, mpq_heap_min(&consumer->ready));
-        for (struct mpq_entry *entry = mpq_entry_next(consumer, first, true);
-             entry != NULL && entry->seq < range->end;
-             entry = mpq_entry_next(consumer, entry->seq + 1, true))
-            if (entry->state == MPQ_ENTRY_READY)
-                return read_ready(consumer, entry, out, error);
+    mpq_status status = mpq_copies_due(consumer) ? mpq_copies_scan(consumer, error) : MPQ_OK;
+    if (status != MPQ_OK)
+        return status;
+    struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
+    if (entry != NULL && mpq_heap_key(&consumer->ready, entry) < range->end) {
+        range->next = mpq_heap_key(&consumer->ready, entry) + 1;
+        return read_ready(consumer, entry, out, error);
     }
-    const mpq_status status = mpq_scan_next(consumer, out, error);
-    return status == MPQ_OK && out->frame.header.seq >= range->end ? MPQ_EMPTY : status;
+    status = mpq_scan_next(consumer, out, error);
+    if (status != MPQ_OK)
+        return status;
+    range->next = out->frame.header.seq + 1;
+    return range->next <= range->end ? MPQ_OK : MPQ_EMPTY;
 }
 
-static inline mpq_status next_candidate(struct mpq_consumer *consumer,
-                                        const struct mpq_range *range, struct mpq_scan_result *out,
-                                        struct mpq_error *error)
+static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                                    struct mpq_error *error)
 {
-    if (range != NULL)
-        return next_in_range(consumer, range, out, error);
     return MPQ_UNLIKELY(consumer->ready.count != 0)
                ? read_ready(consumer, mpq_heap_top(&consumer->ready), out, error)
                : mpq_scan_next(consumer, out, error);
 }
 
-/* Returns the entry of a ready item, and creates it if the item comes from the scan. Returns NULL
- * if out of memory. */
-static struct mpq_entry *ready_entry(struct mpq_consumer *consumer,
-                                     const struct mpq_scan_result *out)
+static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mpq_range *range,
+                                        struct mpq_scan_result *out, struct mpq_error *error)
 {
-    const uint64_t seq = out->frame.header.seq;
-    if (seq < consumer->read_seq)
-        return mpq_entry_of(consumer, seq);
-    if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
-        return NULL;
-    struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
-    mpq_heap_set(&consumer->ready, entry, seq);
-    mpq_scan_publish(consumer);
-    return entry;
-}
-
-mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_scan_result out;
-    const mpq_status status = mpq_scan_next(consumer, &out, error);
-    return status == MPQ_OK && ready_entry(consumer, &out) == NULL
-               ? mpq_fail_memory(consumer, error)
-               : status;
+    if (range != NULL)
+        return next_in_range(consumer, range, out, error);
+    mpq_status status = next_known(consumer, out, error);
+    if (status != MPQ_OK || !mpq_copies_unread(consumer) || !mpq_copies_may_tie(consumer, out))
+        return status;
+    status = mpq_copies_scan(consumer, error);
+    return status == MPQ_OK ? next_known(consumer, out, error) : status;
 }
 
 /* Like next_candidate(), but applies max_attempts. An item that has reached the limit is queued
  * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
  * MPQ_AGAIN if the caller should perform those moves before it continues. */
-static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
-                                          const struct mpq_range *range,
+static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
                                           struct mpq_scan_result *out, struct mpq_error *error)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -134,7 +118,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
         if (status != MPQ_OK || !mpq_attempts_exhausted(consumer, out->attempts) ||
             (consumer->peeking && !out->confirmed))
             return status;
-        struct mpq_entry *entry = ready_entry(consumer, out);
+        struct mpq_entry *entry = mpq_ready_entry(consumer, out);
         if (entry == NULL)
             return mpq_fail_memory(consumer, error);
         if (!entry->confirmed) {
@@ -150,17 +134,23 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer,
     }
 }
 
+/* Returns true if compaction should run before `wanted` items are delivered. A larger request
+ * allows more batches, so that compaction keeps up with a consumer that makes few calls. */
+static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
+{
+    return consumer->compacted < wanted && mpq_compaction_due(consumer);
+}
+
 /* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
- * first, which the caller does by calling mpq_reserve_wait(). Compaction runs only before the
- * `first` item of a batch, so that it does not cut the batch short. */
-static inline mpq_status next_ready(struct mpq_consumer *consumer, const struct mpq_range *range,
-                                    bool first, struct mpq_scan_result *out,
+ * first, which the caller does by calling mpq_reserve_wait(). `wanted` is the size of the batch
+ * that this item begins, or 0 for a later item, so that compaction does not cut a batch short. */
+static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_range *range,
+                                    uint32_t wanted, struct mpq_scan_result *out,
                                     struct mpq_error *error)
 {
     if (MPQ_UNLIKELY(mpq_load(consumer->queue->shutdown) == MPQ_SHUTDOWN_IMMEDIATE))
         return MPQ_EMPTY;
-    if (mpq_dead_letter_due(consumer) ||
-        (first && !consumer->compacted && mpq_compaction_due(consumer)))
+    if (mpq_dead_letter_due(consumer) || must_compact(consumer, wanted))
         return MPQ_AGAIN;
     if (MPQ_LIKELY(mpq_attempts_limit(consumer) == 0 && consumer->isolation.until_ns == 0))
         return next_candidate(consumer, range, out, error);
@@ -203,14 +193,14 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
 
 /* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item is ready, or if
  * the next item's body is larger than `maximum` bytes. */
-static mpq_status reserve_one(struct mpq_consumer *consumer, const struct mpq_range *range,
-                              bool first, struct mpq_item *item, uint64_t maximum,
+static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *range,
+                              uint32_t wanted, struct mpq_item *item, uint64_t maximum,
                               struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
     if (check_pending(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, range, first, &out, error);
+    mpq_status status = next_ready(consumer, range, wanted, &out, error);
     if (status != MPQ_OK)
         return status;
     if (out.frame.header.length > maximum)
@@ -253,12 +243,16 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
                                   struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const bool past_end = range != NULL && consumer->read_seq >= range->end;
-    if (MPQ_UNLIKELY(past_end || !mpq_reserve_fast_one(consumer, buffer, item)))
+    bool slow = false;
+    if (MPQ_UNLIKELY(range != NULL)) {
+        slow = consumer->read_seq >= range->end || mpq_copies_unread(consumer);
+        range->next = consumer->read_seq + 1;
+    }
+    if (MPQ_UNLIKELY(slow || !mpq_reserve_fast_one(consumer, buffer, item)))
         status =
             buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
                 ? MPQ_TOO_LARGE
-                : reserve_one(consumer, range, true, item, UINT64_MAX, buffer, error);
+                : reserve_one(consumer, range, 1, item, UINT64_MAX, buffer, error);
     if (status == MPQ_EMPTY && range != NULL)
         range->incomplete = is_incomplete(consumer, range);
     if (status == MPQ_EMPTY)
@@ -288,6 +282,7 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     *taken = 0;
     volatile uint64_t bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    const bool compact = must_compact(consumer, count); /* The fast path does not check this. */
     while (*taken < count) {
         uint64_t maximum = UINT64_MAX;
         if (max_bytes != 0 && *taken != 0) {
@@ -296,10 +291,12 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
             maximum = max_bytes - bytes;
         }
         struct mpq_item *next = &items[*taken];
-        uint32_t more = mpq_reserve_fast_many(consumer, buffer, next, count - *taken,
-                                              max_bytes != 0 ? max_bytes - bytes : UINT64_MAX);
+        const uint64_t left = max_bytes != 0 ? max_bytes - bytes : UINT64_MAX;
+        uint32_t more =
+            compact ? 0 : mpq_reserve_fast_many(consumer, buffer, next, count - *taken, left);
         if (more == 0) {
-            status = reserve_one(consumer, NULL, *taken == 0, next, maximum, buffer, error);
+            status =
+                reserve_one(consumer, NULL, *taken == 0 ? count : 0, next, maximum, buffer, error);
             if (status != MPQ_OK)
                 break;
             more = 1;
@@ -308,6 +305,8 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
             bytes = bytes + next[i].length;
         *taken += more;
     }
+    if (*taken != 0)
+        consumer->compacted = 0;
     /* Return the items now and report the loss on the next call. */
     if (*taken != 0 && status == MPQ_CORRUPT)
         mpq_defer_error_locked(consumer, error);
@@ -342,7 +341,7 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
     struct mpq_scan_result out;
     if (check_pending(consumer, error))
         return error->status;
-    mpq_status status = next_ready(consumer, NULL, run->count == 0, &out, error);
+    mpq_status status = next_ready(consumer, NULL, run->count == 0 ? run->wanted : 0, &out, error);
     if (MPQ_UNLIKELY(status != MPQ_OK))
         return status;
     const struct mpq_frame *header = &out.frame.header;
@@ -418,7 +417,7 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
     if (check_pending(consumer, error))
         status = error->status;
     else
-        status = next_ready(consumer, NULL, true, &out, error);
+        status = next_ready(consumer, NULL, 1, &out, error);
     consumer->peeking = false;
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
@@ -444,6 +443,8 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
     struct mpq_scan_result out;
     if (check_pending(consumer, error)) {
         status = error->status;
+    } else if (must_compact(consumer, 1)) {
+        status = MPQ_AGAIN;
     } else if (consumer->ready.count != 0) {
         const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
         *seq = entry->seq;
@@ -461,6 +462,8 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
             status = empty_or_sealed(consumer, error);
         }
     }
+    if (status == MPQ_OK)
+        consumer->compacted = 0;
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

@@ -244,3 +244,28 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         mpq_store(control->blocked_on_claim, 0);
     return out->status;
 }
+
+struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mpq_scan_result *out)
+{
+    const uint64_t seq = out->frame.header.seq;
+    if (seq < consumer->read_seq)
+        return mpq_entry_of(consumer, seq);
+    if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
+        return NULL;
+    struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
+    mpq_heap_set(&consumer->ready, entry, seq);
+    if (entry->copied) /* This can raise SIGBUS, so the entry joins the heap first. */
+        mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
+    mpq_scan_publish(consumer);
+    return entry;
+}
+
+mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_scan_result out;
+    const mpq_status status = mpq_scan_next(consumer, &out, error);
+    return status == MPQ_OK && mpq_ready_entry(consumer, &out) == NULL
+               ? mpq_fail_memory(consumer, error)
+               : status;
+}

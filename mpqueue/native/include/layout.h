@@ -78,6 +78,9 @@
 /* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
  * mean that there is no due time. Any value except 0 means that the last attempt is confirmed. */
 #define MPQ_MARK_DUE_SHIFT 26
+/* The state of a settled frame that begins a hole in a trimmed segment. The rest of the state word
+ * holds 4 check bits and the size of the hole divided by 32. Readers treat a hole as padding. */
+#define MPQ_HOLE 0x96u
 
 #define MPQ_STATE(inc, code) (((uint64_t)(inc) << 8) | (uint64_t)(code))
 #define MPQ_STATE_CODE(state) ((unsigned)((state) & 0xFFu))
@@ -183,7 +186,9 @@ struct mpq_roll {
     /* 1 once the segment has left the ring and its file remains, for held items or for reuse. Later
      * segments may have been reclaimed. Recovery needs this only if the cursor file is lost. */
     uint64_t detached;
-    uint64_t reserved[6];
+    /* 0 until the segment is trimmed. Then the number of bytes that count toward max_segments. */
+    uint64_t trimmed_bytes;
+    uint64_t reserved[5];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
     uint64_t hash;
 };
@@ -570,7 +575,8 @@ struct mpq_control {
     /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
      * limit on segments, and receives the items that the consumer moves to the tail. */
     _Atomic uint64_t spare_generation;
-    /* The number of segments below oldest_generation that remain because they have held items. */
+    /* How many of max_segments the detached segments take up. Trimmed segments count by their
+     * trimmed_bytes. The total is rounded up, so it is 0 only if no segment is detached. */
     _Atomic uint64_t held_segments;
     /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;

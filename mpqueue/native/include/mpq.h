@@ -377,15 +377,17 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
-/* Restricts a reserve to the seqs from `first` up to, but not including, `end`. */
+/* Restricts a reserve to the seqs from `first` up to, but not including, `end`. A copy that
+ * compaction made counts with the seq of its original. */
 struct mpq_range {
     uint64_t first, end;
+    uint64_t next; /* an output that accompanies an item: the `first` that continues after it */
     /* An output that accompanies MPQ_EMPTY. It is set if more items in the range will become ready
      * shortly, because a put is unfinished or an item is being retried in isolation. */
     bool incomplete;
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
- * fits. range->first must be 0 or one more than the seq of a delivered item. A NULL range allows
+ * fits. range->first must be 0 or the `next` of an earlier call. A NULL range allows
  * any item. */
 MPQ_CHECKED mpq_status mpq_reserve_into(struct mpq_consumer *consumer, struct mpq_range *range,
                                         struct mpq_buffer *buffer, struct mpq_item *item,

@@ -11,6 +11,7 @@
 
 #include "base/names.h"
 #include "shm/handle.h"
+#include "log/segment.h"
 
 struct sum {
     struct mpq_queue *queue;
@@ -32,8 +33,12 @@ static int add_file(void *argument, const char *name)
     }
     /* A new segment briefly has both its temporary and its final name. Count it only once. */
     const bool duplicate = now.st_nlink > 1 && kind == MPQ_NAME_NEW_SEGMENT;
+    /* A trimmed segment has fewer blocks than its size suggests. */
+    uint64_t generation;
+    const uint64_t limit =
+        mpq_segment_parse_name(name, &generation) ? (uint64_t)now.st_blocks * 512 : UINT64_MAX;
     if (S_ISREG(now.st_mode) && !duplicate)
-        sum->bytes += (uint64_t)now.st_size;
+        sum->bytes += mpq_min64((uint64_t)now.st_size, limit);
     return 0;
 }
 

@@ -69,6 +69,13 @@ static bool plausible(const struct mpq_segment *segment, uint64_t offset, uint64
     if (info->extent > segment->bytes - offset)
         return false;
     info->code = (header->flags & MPQ_FLAG_PAD) != 0 ? MPQ_PAD : mpq_state_decode(header->state);
+    if (MPQ_UNLIKELY(MPQ_STATE_CODE(header->state) == MPQ_HOLE)) {
+        const uint64_t hole = mpq_hole_decode(header->state);
+        if (hole >= info->extent && hole <= segment->bytes - offset) {
+            info->code = MPQ_PAD;
+            info->extent = hole;
+        }
+    }
     return true;
 }
 
@@ -132,6 +139,13 @@ uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segmen
            !mpq_frame_check_candidate(queue, segment, offset, limit, min_seq, live, info))
         offset += MPQ_FRAME_ALIGN;
     return offset;
+}
+
+struct mpq_frame_iter mpq_frames_below(const struct mpq_segment *segment, uint64_t position)
+{
+    const bool last = segment->generation == MPQ_POSITION_GEN(position);
+    return (struct mpq_frame_iter){.segment = segment,
+                                   .limit = last ? MPQ_POSITION_OFF(position) : UINT64_MAX};
 }
 
 bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)

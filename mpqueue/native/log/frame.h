@@ -100,6 +100,9 @@ struct mpq_frame_iter {
     uint64_t corrupt_from, corrupt_to; /* offsets that enclose all bytes skipped as corrupt, or 0 */
 };
 
+/* Returns an iterator over the frames below `position`, which must not precede the segment. */
+struct mpq_frame_iter mpq_frames_below(const struct mpq_segment *segment, uint64_t position);
+
 /* Advances to the next frame, skipping padding and corrupt data. Returns false at the end. */
 bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter);
 

@@ -68,3 +68,14 @@ bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks)
     const unsigned code = mpq_mark_code(state);
     return code == MPQ_MARK_SETTLED ? mpq_mark_decode(state).number > settled_marks : code != 0;
 }
+
+uint64_t mpq_hole_encode(uint64_t bytes)
+{
+    return encode(MPQ_HOLE, bytes / MPQ_FRAME_ALIGN);
+}
+
+uint64_t mpq_hole_decode(uint64_t state)
+{
+    const uint64_t units = state >> PAYLOAD_SHIFT;
+    return encode(MPQ_HOLE, units) == state ? units * MPQ_FRAME_ALIGN : 0;
+}

@@ -24,4 +24,9 @@ uint64_t mpq_mark_settled(uint64_t number);
  * consumer record or cursor slot as the window start. */
 bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks);
 
+/* Convert between the size of a hole in bytes and the state word of its first frame. Decoding
+ * returns 0 for any other state word. */
+uint64_t mpq_hole_encode(uint64_t bytes);
+uint64_t mpq_hole_decode(uint64_t state);
+
 #endif

@@ -108,15 +108,22 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
     memcpy(segment->base + MPQ_SEGMENT_ROLL_B, &out, sizeof out);
 }
 
+static const uint32_t roll_offsets[2] = {MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_B};
+
+static bool roll_is_valid(const struct mpq_queue *queue, const struct mpq_roll *roll,
+                          uint64_t generation)
+{
+    return roll->magic == MPQ_ROLL_MAGIC && roll->generation == generation &&
+           roll->base_seq <= MPQ_SEQ_MAX && roll->previous_seq <= MPQ_SEQ_MAX &&
+           roll->hash == roll_hash(roll, queue->hash_seed, generation);
+}
+
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll)
 {
-    static const uint32_t offsets[2] = {MPQ_SEGMENT_ROLL_A, MPQ_SEGMENT_ROLL_B};
     for (int i = 0; i < 2; i++) {
-        memcpy(roll, segment->base + offsets[i], sizeof *roll);
-        if (roll->magic == MPQ_ROLL_MAGIC && roll->generation == segment->generation &&
-            roll->base_seq <= MPQ_SEQ_MAX && roll->previous_seq <= MPQ_SEQ_MAX &&
-            roll->hash == roll_hash(roll, queue->hash_seed, segment->generation))
+        memcpy(roll, segment->base + roll_offsets[i], sizeof *roll);
+        if (roll_is_valid(queue, roll, segment->generation))
             return true;
     }
     return false;
@@ -130,6 +137,33 @@ bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
     roll.detached = 1;
     mpq_roll_write(queue, segment, &roll);
     return true;
+}
+
+bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes)
+{
+    struct mpq_roll roll;
+    if (!mpq_roll_read(queue, segment, &roll))
+        return false;
+    roll.trimmed_bytes = bytes;
+    mpq_roll_write(queue, segment, &roll);
+    return true;
+}
+
+uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
+{
+    mpq_io *io = queue->io;
+    char name[MPQ_NAME_MAX];
+    struct mpq_roll roll;
+    bool valid = false;
+    mpq_segment_name(generation, name);
+    const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDONLY, 0);
+    if (fd < 0)
+        return 0;
+    for (int i = 0; i < 2 && !valid; i++)
+        valid = mpq_io_read(io, fd, &roll, sizeof roll, roll_offsets[i]) == 0 &&
+                roll_is_valid(queue, &roll, generation);
+    io->close(io, fd);
+    return valid ? roll.trimmed_bytes : 0;
 }
 
 /* ---- mappings */
@@ -388,6 +422,18 @@ uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation)
     return generation + 1 - mpq_load(control->oldest_generation) + mpq_load(control->held_segments);
 }
 
+uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes)
+{
+    const uint64_t whole = queue->segment_size - MPQ_SEGMENT_FIRST;
+    return trimmed_bytes != 0 ? mpq_min64(trimmed_bytes, whole) : whole;
+}
+
+void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes)
+{
+    const uint64_t whole = mpq_detached_bytes(queue, 0);
+    atomic_store(&queue->control->held_segments, (bytes + whole - 1) / whole);
+}
+
 /* Producers are limited to max_segments - 1 segments, because one is reserved for compaction. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -439,14 +485,17 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
             continue;
         char kept[MPQ_NAME_MAX];
         mpq_segment_name(generation, kept);
+        /* A put into a hole of a trimmed file could fail on a full disk. */
+        const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
         if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
             continue;
         int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         struct stat now;
         /* Reuse the file only if MPQ_BYTE_VIEWS can be locked. The lock fails while any process,
          * such as a forked child, still has zero-copy views of the file. */
-        if (fd >= 0 && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
+        if (fd >= 0 && allocated && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
             io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
+            (uint64_t)now.st_blocks * 512 >= bytes &&
             io->lock(io, fd, F_UNLCK, MPQ_BYTE_VIEWS, 1) == 0)
             return fd;
         if (fd >= 0)

@@ -45,6 +45,13 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
  * `segment` is NULL or has no valid roll record. */
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
 
+/* Stores trimmed_bytes in the roll record. Returns false if the record is unreadable. */
+bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
+
+/* Returns trimmed_bytes from the roll record, or 0 if that is unreadable. The file is not mapped,
+ * because reading a hole through a mapping can raise SIGBUS. */
+uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
+
 /* Ensures that the segment is ready for use. This can block, so the caller must hold no locks.
  * Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no further segment. */
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
@@ -53,6 +60,12 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 /* Like mpq_segment_prepare, but may use the spare segments reserved for copies of items. */
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error);
+
+/* Returns the number of bytes with which a detached segment counts toward max_segments. */
+uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
+
+/* Sets control->held_segments from the sum of mpq_detached_bytes() over the detached segments. */
+void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);

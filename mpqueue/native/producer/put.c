@@ -227,7 +227,9 @@ static mpq_status prepare_for_copies(struct mpq_queue *queue, const struct mpq_i
     uint64_t bytes = MPQ_SEGMENT_FIRST + MPQ_PAGE - 1;
     for (uint32_t i = 0; i < count; i++)
         bytes += MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length);
-    bytes = mpq_max64(bytes & ~(uint64_t)(MPQ_PAGE - 1), MPQ_SMALL_SEGMENT_BYTES);
+    bytes = mpq_max64(bytes & ~(uint64_t)(MPQ_PAGE - 1),
+                      mpq_min64(MPQ_SMALL_SEGMENT_BYTES,
+                                queue->segment_size / 2 & ~(uint64_t)(MPQ_PAGE - 1)));
     return status == MPQ_NO_SPACE && bytes < claim->need_bytes
                ? mpq_segment_prepare_spare(queue, claim->need_generation, bytes, call, error)
                : status;

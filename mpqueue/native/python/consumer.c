@@ -132,7 +132,10 @@ static PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
         return NULL;
     struct mpq_range range = {.first = first, .end = end};
     PyObject *item = item_next((struct consumer_object *)object, 0, &range);
-    return item ? Py_BuildValue("(NO)", item, range.incomplete ? Py_True : Py_False) : NULL;
+    if (!item)
+        return NULL;
+    first = item != Py_None ? range.next : first;
+    return Py_BuildValue("(NKO)", item, first, range.incomplete ? Py_True : Py_False);
 }
 
 static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored))
@@ -571,8 +574,8 @@ static PyMethodDef consumer_methods[] = {
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
      "without waiting.\n\n"
-     "Returns (item, incomplete). If item is None, incomplete is true if more items in the\n"
-     "range will be ready shortly, for example after an unfinished put."},
+     "Returns (item, first, incomplete), where first continues the range after the item. If\n"
+     "item is None, incomplete is true if more items in the range will be ready shortly."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_at_end", consumer_at_end, METH_NOARGS,

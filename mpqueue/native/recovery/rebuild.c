@@ -126,7 +126,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
 }
 
 /* Allocates disk space for the holes in sparse segment files, which cp can create. Doing so before
- * the files are mapped makes a full disk cause an error instead of SIGBUS. */
+ * the files are mapped makes a full disk cause an error instead of SIGBUS. The holes of a
+ * trimmed segment are never accessed. */
 static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generations *found,
                              struct mpq_error *error)
 {
@@ -136,7 +137,8 @@ static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generatio
         struct stat now;
         mpq_segment_name(found->list[i], name);
         if (io->stat(io, mpq_dir_fd(queue), name, &now) != 0 || !S_ISREG(now.st_mode) ||
-            (uint64_t)now.st_blocks * 512 >= (uint64_t)now.st_size)
+            (uint64_t)now.st_blocks * 512 >= (uint64_t)now.st_size ||
+            mpq_segment_trimmed_bytes(queue, found->list[i]) != 0)
             continue;
         const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
         /* Skip a file that cannot be opened. mpq_rebuild_scan() reports the error later. */

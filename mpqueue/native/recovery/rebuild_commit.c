@@ -145,8 +145,7 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     mpq_store(control->seq_mark, meta->seq_mark);
     mpq_store(control->generation_mark, meta->generation_mark);
     mpq_store(control->oldest_generation, oldest);
-    for (uint32_t i = 0; i < r->held.count; i++)
-        mpq_counter_add(control->held_segments, r->held.list[i] < oldest);
+    mpq_count_detached(r->queue, &r->held, oldest);
     mpq_store(control->delayed_end, r->delayed_end);
     mpq_store(control->epoch_first_seq, tail->next_seq);
     mpq_store(control->epoch_previous_seq, mpq_max64(r->next, 1));

@@ -22,14 +22,6 @@ static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment,
         mpq_quarantine(r->queue, segment, from, to);
 }
 
-static struct mpq_frame_iter frames_below_window(const struct mpq_rebuild_state *r,
-                                                 const struct mpq_segment *segment)
-{
-    const bool last = segment->generation == MPQ_POSITION_GEN(r->window_position);
-    return (struct mpq_frame_iter){
-        .segment = segment, .limit = last ? MPQ_POSITION_OFF(r->window_position) : UINT64_MAX};
-}
-
 /* Quarantines a held item with a corrupt body and settles its mark. The item then counts as
  * missing. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
@@ -52,7 +44,7 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
 {
     const uint64_t settled_marks =
         r->valid != 0 || r->bounds.window_start != 0 ? r->settled_marks : UINT64_MAX;
-    struct mpq_frame_iter iter = frames_below_window(r, segment);
+    struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);
     bool needed = false;
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && mpq_frame_next(r->queue, &iter)) {
@@ -61,6 +53,9 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
             r->settled_marks = mpq_max64(r->settled_marks, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
+        /* A failed flush can leave marks unwritten in clean pages. The next consumer syncs them. */
+        if (r->options->poisoned && !r->options->dry_run && mpq_mark_code(header->state) != 0)
+            mpq_redirty(segment, iter.offset, iter.next);
         if (!mpq_mark_is_held(header->state, settled_marks))
             continue;
         if (r->options->repair && !mpq_body_is_valid(r->queue, segment, iter.offset, header)) {
@@ -73,9 +68,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
         r->unsettled_bytes += iter.frame.extent;
         r->delayed_end = MPQ_POSITION(segment->generation, iter.next);
     }
-    /* A failed flush can leave marks unwritten in clean pages. The next consumer syncs them. */
     if (needed && r->options->poisoned && !r->options->dry_run)
-        mpq_redirty(segment, 0, segment->bytes);
+        mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
     if (status == MPQ_OK && (needed || iter.corrupt_to != 0) &&
         !mpq_generations_add(&r->held, segment->generation))
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
@@ -89,7 +83,7 @@ static void quarantine_corrupt(struct mpq_rebuild_state *r)
         struct mpq_segment *segment = mpq_segment_map(r->queue, r->held.list[i], NULL);
         if (segment == NULL)
             continue;
-        struct mpq_frame_iter iter = frames_below_window(r, segment);
+        struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);
         while (mpq_frame_next(r->queue, &iter))
             ;
         if (iter.corrupt_to != 0)

@@ -315,7 +315,7 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
         queue->io->free(queue->io, held.list);
         return status;
     }
-    mpq_store(control->held_segments, held.count);
+    mpq_count_detached(queue, &held, oldest);
     mpq_store(control->files_stamp, mpq_files_stamp(queue));
     mpq_store(control->owner, 0);
     mpq_store(control->flush_owner, 0);

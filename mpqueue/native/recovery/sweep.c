@@ -31,3 +31,12 @@ void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *f
         }
     }
 }
+
+void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
+                        uint64_t oldest)
+{
+    uint64_t bytes = 0;
+    for (uint32_t i = 0; i < held->count && held->list[i] < oldest; i++)
+        bytes += mpq_detached_bytes(queue, mpq_segment_trimmed_bytes(queue, held->list[i]));
+    mpq_detached_publish(queue, bytes);
+}

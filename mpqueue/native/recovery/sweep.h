@@ -9,4 +9,8 @@
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest);
 
+/* Sets control->held_segments for the segments in `held` that are below `oldest`. */
+void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
+                        uint64_t oldest);
+
 #endif

@@ -3,14 +3,16 @@
  * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments or
  * the disk, producers find the queue full although it contains little data. The consumer then moves
  * the items of the sparsest segment to the tail, as in requeue.c, one batch at a time. Delivery
- * never depends on compaction.
+ * never depends on compaction. Segments that it cannot free are trimmed (ack/trim.c).
  *
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
  *     each compacted segment frees more space than its copies take.
  * I2. There is space for the copies, because one of the max_segments segments is reserved for them.
- * I3. A ready item waits for at most one batch. */
+ * I3. A reserve that has a ready item waits for one batch per BATCH_ITEMS items that it asks for.
+ */
 #include "retry/compaction.h"
 
+#include "log/flush.h"
 #include "log/segment.h"
 #include "producer/put.h"
 #include "ack/corruption.h"
@@ -19,13 +21,7 @@
 #include "retry/requeue.h"
 
 #define BATCH_ITEMS 256u /* maximum items per flush */
-#define COPY_GROWTH 64u /* bytes that a copy needs for its original id, attempts and due time */
 #define RETRY_NS (1000 * MPQ_MS)
-
-static uint64_t copy_bytes(const struct mpq_held_segment *segment)
-{
-    return segment->bytes + (uint64_t)segment->items * COPY_GROWTH;
-}
 
 /* Returns the detached segment to compact, or NULL. Space is short if the disk is nearly full, or
  * if three quarters of the allowed segments are in use and at least one quarter are detached. */
@@ -40,12 +36,13 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     uint64_t detached = 0;
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         const struct mpq_held_segment *segment = &consumer->held.segments[i];
-        if (segment->generation >= oldest || segment->items == 0)
+        if (segment->generation >= oldest || segment->items == 0 ||
+            (segment->trimmed_bytes != 0 && segment->active != 0))
             continue;
         detached++;
         if (segment->active == 0 && segment->mapping != NULL &&
-            2 * copy_bytes(segment) <= queue->segment_size - MPQ_SEGMENT_FIRST &&
-            (sparsest == NULL || copy_bytes(segment) < copy_bytes(sparsest)))
+            2 * mpq_held_weight(segment) <= queue->segment_size - MPQ_SEGMENT_FIRST &&
+            (sparsest == NULL || mpq_held_weight(segment) < mpq_held_weight(sparsest)))
             sparsest = segment;
     }
     const uint64_t ring = MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 - oldest;
@@ -58,6 +55,16 @@ bool mpq_compaction_due(const struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     return !consumer->compacting && select_segment(consumer) != NULL &&
            mpq_now(consumer) >= consumer->compact_after_ns;
+}
+
+void mpq_compaction_note_copy(struct mpq_consumer *consumer, uint64_t end, uint64_t due)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_copies *copies = &consumer->copies;
+    const bool first = copies->end <= consumer->read_position;
+    copies->first_due = first ? due : mpq_min64(copies->first_due, due);
+    copies->last_due = first ? due : mpq_max64(copies->last_due, due);
+    copies->end = mpq_max64(copies->end, end);
 }
 
 struct copies {
@@ -85,7 +92,7 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         copies->deadlines[copies->count] = mpq_heap_key(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
-        consumer->moving++;
+        mpq_count_moving(consumer, 1);
     }
 }
 
@@ -121,6 +128,7 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
         complete &= copy != NULL && copy->in.delayed;
         copies->seqs[kept] = copies->seqs[i];
         copies->deadlines[kept] = copies->deadlines[i];
+        copies->dues[kept] = copies->dues[i];
         copies->items[kept] = copy;
         if (copy != NULL)
             copies->in[kept] = copy->in;
@@ -146,11 +154,22 @@ static void abort_batch(struct mpq_consumer *consumer, const struct copies *copi
             mpq_defer_error_locked(consumer, &error);
             break;
         }
-        consumer->moving--;
+        mpq_count_moving(consumer, -1);
         mpq_delay_begin(consumer, entry, copies->deadlines[i]);
     }
     consumer->compact_after_ns = mpq_deadline_after(consumer, RETRY_NS);
     mpq_mutex_unlock(&consumer->mutex);
+}
+
+static mpq_status note_batch(struct mpq_consumer *consumer, const struct copies *copies,
+                             struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    const uint64_t end = mpq_tail_position(consumer->queue->control);
+    for (uint32_t i = 0; i < copies->count; i++)
+        mpq_compaction_note_copy(consumer, end, copies->dues[i]);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
 }
 
 static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
@@ -162,6 +181,11 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
         status = mpq_put_copies(queue, copies->in, copies->count, &error);
     for (uint32_t i = 0; i < copies->count; i++)
         queue->io->free(queue->io, copies->items[i]);
+    if (status == MPQ_OK)
+        status = note_batch(consumer, copies, &error);
+    /* Settling an original overwrites its due time, so flush the copies under every policy. */
+    if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
+        status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)
         status = mpq_move_commit(consumer, copies->seqs, copies->count, &error);
     if (status != MPQ_OK)
@@ -191,7 +215,7 @@ bool mpq_compaction_run(struct mpq_consumer *consumer)
         io->free(io, copies);
         mpq_mutex_lock(&consumer->mutex);
         consumer->compacting = false;
-        consumer->compacted = true;
+        consumer->compacted += BATCH_ITEMS;
         mpq_mutex_unlock(&consumer->mutex);
     }
     mpq_move_end(consumer);

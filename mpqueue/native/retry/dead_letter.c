@@ -5,7 +5,7 @@
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
  * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
- *     still delivered.
+ *     still delivered. In the meantime, the item counts as delayed.
  * I4. Moves run only in calls that may sleep: mpq_reserve_wait() and mpq_dead_letter(). A move
  *     holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
@@ -73,7 +73,7 @@ bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *e
         return false;
     mpq_heap_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_MOVING;
-    consumer->moving++;
+    mpq_count_moving(consumer, 1);
     return true;
 }
 
@@ -83,6 +83,22 @@ bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer)
     return consumer->dead_letters->count != 0 &&
            consumer->queue->io->monotonic_ns(consumer->queue->io) >=
                consumer->dead_letters->after_ns;
+}
+
+uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_dead_letters *dead = consumer->dead_letters;
+    uint64_t discarded = 0;
+    for (uint32_t i = dead != NULL ? dead->count : 0; i-- > 0;) {
+        const uint64_t seq = dead->pending[i];
+        if (seq >= end)
+            continue;
+        mpq_settle(consumer, seq, mpq_entry_of(consumer, seq)->extent, MPQ_SETTLE_SKIP);
+        dead->pending[i] = dead->pending[--dead->count];
+        discarded++;
+    }
+    return discarded;
 }
 
 /* ---- opening dead/, with dead->mutex held */
@@ -268,7 +284,7 @@ static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
         struct mpq_entry *entry = mpq_entry_of(consumer, seq);
         entry->state = MPQ_ENTRY_READY;
         entry->confirmed = false;
-        consumer->moving--;
+        mpq_count_moving(consumer, -1);
         mpq_heap_set(&consumer->ready, entry, seq);
     }
     mpq_mutex_unlock(&consumer->mutex);

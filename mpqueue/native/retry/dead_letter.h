@@ -13,6 +13,10 @@
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
+/* Skips the items below seq `end` that are waiting to be moved, and returns their number. The
+ * caller must call mpq_settle_commit() afterward. */
+uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end);
+
 /* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too
  * recently to try again. */
 static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)

@@ -7,10 +7,17 @@
 
 #include "shm/handle.h"
 #include "ack/ack.h"
+#include "ack/cursor.h"
 #include "ack/failure.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "retry/nack.h"
+
+static void set_lease(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
+{
+    mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
+    mpq_cursor_writer_notify(consumer);
+}
 
 void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
@@ -19,7 +26,7 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
     /* mpq_process_deadlines() has normally reserved the memory, and has reported any failure. */
     if (ns != 0 && !consumer->supervised && !consumer->ordered &&
         mpq_heap_reserve(consumer->queue->io, &consumer->leases))
-        mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
+        set_lease(consumer, entry, ns);
 }
 
 static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -63,7 +70,7 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
     if (!mpq_entry_is_in_flight(consumer, entry, seq, token)) {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->heap_index != 0) {
-        mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
+        set_lease(consumer, entry, ns);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

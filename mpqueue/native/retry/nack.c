@@ -23,6 +23,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!mpq_heap_reserve(consumer->queue->io,
                           delay_ns != 0 ? &consumer->delays : &consumer->ready))
         return mpq_fail_memory(consumer, error);
+    const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
     /* A suspect remains one until it has had its attempt in isolation. */
@@ -37,7 +38,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
         mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     } else {
         entry->state = MPQ_ENTRY_READY;
-        mpq_heap_set(&consumer->ready, entry, entry->seq);
+        mpq_heap_set(&consumer->ready, entry, key);
     }
     mpq_entry_store(consumer, entry);
     return MPQ_OK;

@@ -61,7 +61,7 @@ static void set_move_state(struct mpq_consumer *consumer, struct mpq_entry *entr
 {
     const int by = state == MPQ_ENTRY_IN_FLIGHT ? 1 : -1;
     entry->state = (uint8_t)state;
-    consumer->moving -= (uint32_t)by;
+    mpq_count_moving(consumer, -by);
     mpq_count_in_flight(consumer, by, by * (int64_t)entry->extent);
 }
 

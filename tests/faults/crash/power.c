@@ -60,6 +60,8 @@ enum {
     DETACHED,
     DELAYED,
     COMPACTIONS,
+    SMALL_SEGMENTS,
+    HOLES,
     KILLS
 };
 static struct counters counted;
@@ -516,7 +518,11 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
         dead + last.gap_items - first.gap_items + last.lost_items - first.lost_items;
     if (first.depth != ready + delayed + others)
         fail(run, state, "the depth was wrong", first.depth, ready + delayed + others);
-    if (first.delayed_items < delayed || first.delayed_items > delayed + dead)
+    /* If the crash undid a compaction, only a consumer can restore the originals' due times. */
+    uint64_t duplicates = 0;
+    for (uint32_t id = 0; run->compactions != 0 && id < run->oracle.items; id++)
+        duplicates += seen[id] > 1 ? seen[id] - 1u : 0;
+    if (first.delayed_items + duplicates < delayed || first.delayed_items > delayed + dead)
         fail(run, state, "the number of delayed items was wrong", first.delayed_items, delayed);
     if (last.backlog_bytes != 0 || last.lost_segments != 0)
         fail(run, state, "wrong backlog_bytes or lost_segments after the drain", last.backlog_bytes,
@@ -693,6 +699,8 @@ static void run_seed(uint64_t seed)
     mpq_guard_top = NULL;
     world->crash_at = 0;
     consumer_interrupted(run);
+    counted.sum[SMALL_SEGMENTS] += world->limited_files;
+    counted.sum[HOLES] += world->holes;
     counted.sum[KILLS] += run->kills;
     counted.sum[COMPACTIONS] += run->compactions;
     for (int state = 0; state <= images; state++) { /* The extra state has a flipped bit. */
@@ -777,7 +785,7 @@ int main(int argc, char **argv)
            "letters, %llu of them also in the queue, %llu crashes during recovery, %llu unsynced "
            "blocks, %llu flipped bits reported, %llu intact items quarantined, %llu recoveries on "
            "a full disk, %llu held items, %llu detached segments, %llu delayed items, "
-           "%llu compactions, %llu killed consumers, %s\n",
+           "%llu compactions, %llu smaller segments, %llu holes, %llu killed consumers, %s\n",
            (unsigned long long)first_seed, (unsigned long long)(first_seed + seeds - 1),
            (unsigned long long)total.sum[STATES], (unsigned long long)total.sum[DISTINCT],
            (unsigned long long)total.sum[DEAD_LETTERS], (unsigned long long)total.sum[IN_BOTH],
@@ -785,7 +793,8 @@ int main(int argc, char **argv)
            (unsigned long long)total.sum[FLIPPED], (unsigned long long)total.sum[DISCARDED],
            (unsigned long long)total.sum[FULL_DISKS], (unsigned long long)total.sum[HELD],
            (unsigned long long)total.sum[DETACHED], (unsigned long long)total.sum[DELAYED],
-           (unsigned long long)total.sum[COMPACTIONS], (unsigned long long)total.sum[KILLS],
-           rc == 0 ? "0 violations" : "FAILED");
+           (unsigned long long)total.sum[COMPACTIONS],
+           (unsigned long long)total.sum[SMALL_SEGMENTS], (unsigned long long)total.sum[HOLES],
+           (unsigned long long)total.sum[KILLS], rc == 0 ? "0 violations" : "FAILED");
     return rc;
 }

@@ -2,7 +2,9 @@
  *
  * Each run combines some of these features:
  * - Slow items stay in flight until the window is full or they pin segments, and become held.
+ *   Their segments are then trimmed.
  * - Delayed puts and delayed nacks detach segments, which leads to compaction.
+ * - The disk is nearly full, so compaction starts early and must use a smaller segment.
  * - A requeue copies an item to the tail. A crash may leave one duplicate per copy, but a durable
  *   item stays durable under every policy.
  * - The consumer is killed, and its successor takes over marks and acks that were never synced.
@@ -32,6 +34,7 @@ void consumer_begin(struct run *run)
     run->has_delays = one_in(run, 2);
     run->has_kills = one_in(run, 2);
     run->has_moves = !run->has_dead_letters && one_in(run, 5);
+    run->world->low = !run->has_dead_letters && one_in(run, 3);
     run->moving = -1;
 }
 
@@ -61,16 +64,14 @@ static void acks_durable(struct oracle *oracle)
     }
 }
 
-/* The oracle does not know which of the delayed items a compaction selects. Settling an original
- * overwrites the due time in its mark, so it is ready at once if a crash undoes that ack. */
+/* The oracle does not know which of the delayed items a compaction selects. */
 static void note_compaction(struct run *run, bool interrupted)
 {
+    run->compactions++;
     for (uint32_t id = 0; id < run->oracle.items; id++)
         if (run->oracle.due[id] > run->world->clock_ns) {
             run->oracle.moves[id]++;
             run->oracle.duplicated[id] |= interrupted;
-            if (run->oracle.delay[id] == DURABLE)
-                run->oracle.delay[id] = ATTEMPTED;
         }
 }
 
@@ -89,6 +90,7 @@ void consumer_interrupted(struct run *run)
             run->oracle.duplicated[id] = true;
         }
     run->compacting = run->waiting = false;
+    run->world->max_file = 0;
     run->moving = -1;
 }
 
@@ -170,12 +172,12 @@ static void wait_for_work(struct run *run)
     else if (run->compacting && run->has_kills && one_in(run, 3))
         run->world->kill_at = run->world->calls + 1 + shadow_random(run->world) % 4;
     run->waiting = true;
+    run->world->max_file = run->world->low ? run->options.segment_size - 1 : 0;
     must(run, mpq_reserve_wait(run->consumer, &no_timeout, &error), &error);
     run->compacting = run->waiting = false;
-    if (mpq_load(control->moved_items) != moved) {
+    run->world->max_file = 0;
+    if (mpq_load(control->moved_items) != moved)
         note_compaction(run, false);
-        run->compactions++;
-    }
 }
 
 static void check_nothing_ready(const struct run *run)

@@ -195,7 +195,36 @@ static int shadow_allocate(mpq_io *io, int fd, uint64_t bytes)
         errno = ENOSPC;
         return -1;
     }
+    if (s->max_file != 0 && bytes > s->max_file) {
+        errno = ENOSPC;
+        return -1;
+    }
+    s->limited_files += s->max_file != 0;
     return real->allocate(real, fd, bytes);
+}
+
+static int shadow_statfs(mpq_io *io, int fd, struct statfs *out)
+{
+    const int rc = real->statfs(real, fd, out);
+    if (self(io)->low)
+        out->f_bavail = 0;
+    return rc;
+}
+
+/* Releasing blocks is an unsynced write of zeros. */
+static int shadow_advise(mpq_io *io, void *address, size_t bytes, int advice)
+{
+    struct shadow *s = self(io);
+    for (int i = 0; advice == MADV_REMOVE && i < SHADOW_MAPS; i++) {
+        const uint8_t *base = s->maps[i].address, *at = address;
+        if (base == NULL || at < base || at >= base + s->maps[i].bytes)
+            continue;
+        const struct shadow_file *file = file_of(s, s->maps[i].inode);
+        struct stat now;
+        s->holes += file != NULL && fstat(file->keep, &now) == 0 && now.st_nlink != 0;
+        step(s);
+    }
+    return real->advise(real, address, bytes, advice);
 }
 
 static ssize_t shadow_pwrite(mpq_io *io, int fd, const void *data, size_t bytes, uint64_t offset)
@@ -502,6 +531,8 @@ void shadow_start(struct shadow *s, const char *root, uint64_t seed)
     s->io.link = shadow_link;
     s->io.unlink = shadow_unlink;
     s->io.allocate = shadow_allocate;
+    s->io.statfs = shadow_statfs;
+    s->io.advise = shadow_advise;
     s->io.pwrite = shadow_pwrite;
     s->io.datasync = shadow_sync;
     s->io.sync = shadow_sync;

@@ -86,6 +86,10 @@ struct shadow {
     char root[256];
     struct block *blocks; /* the core's outstanding allocations */
     int full; /* no file can grow until the file `control` is deleted */
+    bool low; /* statfs reports that the disk has no free space */
+    uint64_t max_file; /* If nonzero, allocating a larger file fails. */
+    uint64_t limited_files; /* files that were allocated while max_file was set */
+    uint64_t holes; /* ranges that were released from files that still have a name */
     int fail_sync; /* number of upcoming syncs that fail with EIO */
 };
 

@@ -104,6 +104,8 @@ void fill_window(void *run);
 void take_held(void *run);
 void take_until_lost(void *run);
 void op_hold(void *run);
+void take_held_on_full_disk(void *run);
+void op_trim(void *run);
 void op_compact(void *run);
 
 /* Exits the child and leaves the error for the survivor to print. */

@@ -2,6 +2,7 @@
  * the delayed items due. */
 #include <string.h>
 
+#include "log/segment.h"
 #include "ack/inflight.h"
 #include "retry/compaction.h"
 
@@ -17,10 +18,21 @@ static uint64_t shifted_wall(mpq_io *io)
     return mpq_wall_ns() + clock_of->ahead_ns;
 }
 
+static bool disk_is_full;
+
+static int full_statfs(mpq_io *io, int fd, struct statfs *out)
+{
+    const int rc = mpq_io_system.statfs(io, fd, out);
+    if (disk_is_full)
+        out->f_bavail = 0;
+    return rc;
+}
+
 void delay_begin(struct mpq_io *table, const struct shared *shared)
 {
     clock_of = shared;
     table->wall_ns = shifted_wall;
+    table->statfs = full_statfs;
 }
 
 /* Adds an extension entry that delays the item by DELAY_NS. */
@@ -161,6 +173,21 @@ void take_held(void *argument)
     struct run *run = argument;
     child_consume(run);
     consume(run, 2, NULL);
+}
+
+void take_held_on_full_disk(void *argument)
+{
+    disk_is_full = true;
+    take_held(argument);
+}
+
+/* Detaches and trims the segment of the items in flight. */
+void op_trim(void *argument)
+{
+    struct run *run = argument;
+    op_checkpoint(run);
+    if (mpq_segment_trimmed_bytes(run->queue, run->consumer->held.segments[0].generation) == 0)
+        report_failure(run, MPQ_INTERNAL, &(struct mpq_error){.message = "nothing was trimmed"});
 }
 
 /* Reserves the items before the corrupt range and leaves the last one in flight. The range is

@@ -240,8 +240,9 @@ static mpq_status reserve(struct actor *actor, struct mpq_error *error)
 static mpq_status ack(struct actor *actor, struct mpq_error *error)
 {
     mpq_status status = MPQ_OK;
-    while (status == MPQ_OK && actor->taken > 0) {
-        const uint32_t at = actor->taken > 1 ? actor->taken - 2 : 0; /* Ack out of order. */
+    while (status == MPQ_OK && actor->taken > actor->slow) {
+        /* Ack out of order. */
+        const uint32_t at = actor->taken - (actor->taken > actor->slow + 1 ? 2 : 1);
         struct mpq_item item = actor->items[at];
         actor->items[at] = actor->items[--actor->taken];
         const uint32_t id = item_id(&item);
@@ -268,6 +269,8 @@ static mpq_status run_command(struct actor *actor, char what, struct mpq_error *
         return mpq_consumer_open(actor->queue, &forever, &actor->consumer, error);
     case 'r': return actor->taken + 4 <= MAX_IN_FLIGHT ? reserve(actor, error) : MPQ_OK;
     case 'a': return ack(actor, error);
+    case 'h': actor->slow = actor->taken; return MPQ_OK;
+    case 'u': actor->slow = 0; return MPQ_OK;
     case 'y': return mpq_consumer_sync(actor->consumer, error);
     case 'k': return mpq_checkpoint(actor->consumer, &forever, error);
     case 'x': {

@@ -35,6 +35,7 @@ struct shared {
  *   o open    p put    b put a batch of 5    l put 4000 bytes    f flush    x close
  *   c open the consumer    r reserve up to 4 items    a ack all in-flight items out of order
  *   y sync the cursor      k checkpoint
+ *   h exempt the items now in flight from 'a', so that they become held    u undo 'h'
  */
 struct actor {
     struct shared *shared;
@@ -45,7 +46,7 @@ struct actor {
     struct mpq_queue *queue;
     struct mpq_consumer *consumer;
     struct mpq_item items[MAX_IN_FLIGHT];
-    uint32_t taken;
+    uint32_t taken, slow; /* The first `slow` of the items stay in flight. */
 };
 
 void actor_setup(void *actor);

@@ -101,6 +101,12 @@ static void three_segments(void)
         referee_put(&referee, 1, 4000);
 }
 
+static void many_segments(void)
+{
+    for (int i = 0; i < 52; i++)
+        referee_put(&referee, 1, 4000);
+}
+
 static void dead_owner(void)
 {
     few();
@@ -173,6 +179,10 @@ static const struct pair {
     {"reserve-close", 0, FIRST_CLAIMED, few, "ocrra|r", "o|px"},
     {"reserve-batch-close", 0, FIRST_CLAIMED, few, "ocrra|r", "o|bx"},
     {"watch-close", 2, FIRST_CLAIMED, few, "ocrra|r", "o|px"},
+    {"hold-put", 2, 0, many_segments, "ocrhrarararara|rarak", "o|pl"},
+    {"put-trim", 2, 0, many_segments, "o|l", "ocrhrarararhrarararararara|k"},
+    {"trim-role", 1, 0, many_segments, "ocrhrarararhrarararararara|k", "o|cra"},
+    {"release-held", 0, 0, many_segments, "ocrhrarararhrarararararaku|ak", "|opl"},
     {"role-ack", 2, 0, few, "o|cr", "ocr|a"},
 };
 #define PAIRS (sizeof pairs / sizeof *pairs)

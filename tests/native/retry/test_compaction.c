@@ -75,9 +75,90 @@ static void compaction_works_in_a_full_queue(void)
     end();
 }
 
+enum reader { RESERVE, RANGE, PEEK };
+
+/* Checks that items 0 to count - 1 are delivered in order. The range pass nacks each of them. */
+static void check_order(enum reader reader, uint32_t count)
+{
+    struct mpq_range range = {.end = stats().next_seq};
+    struct mpq_item items[16];
+    uint32_t found = count;
+    if (reader == PEEK)
+        CHECK_STATUS(mpq_peek_many(consumer, items, count, &found, &error), MPQ_OK, error);
+    CHECK_EQ(found, count);
+    for (uint32_t id = 0; id < count; id++, range.first = range.next) {
+        struct mpq_item *item = &items[id];
+        if (reader == RESERVE) {
+            ack(take(id));
+            continue;
+        }
+        if (reader == RANGE) {
+            CHECK_STATUS(mpq_reserve_into(consumer, &range, NULL, item, &error), MPQ_OK, error);
+            CHECK_STATUS(mpq_nack(consumer, item->seq, item->token, &error), MPQ_OK, error);
+        }
+        CHECK(memcmp(item->body, &id, sizeof id) == 0);
+        mpq_segment_release(item->segment);
+    }
+    if (reader == RANGE)
+        CHECK_STATUS(mpq_reserve_into(consumer, &range, NULL, items, &error), MPQ_EMPTY, error);
+}
+
+/* Later segments are sparser and are compacted first. The last copy is still unread when the items
+ * become due. */
+static void items_with_one_due_time_stay_in_order(void)
+{
+    for (unsigned variant = 0; variant < 6; variant++) {
+        start(8, 0);
+        uint32_t count = 0;
+        for (uint32_t step = 0; stats().moved_items < 2; step++) {
+            if (step % PER_SEGMENT == 0) {
+                PUT(count, 1000 - 64 * count, DELAY);
+                count++;
+            }
+            PUT(UINT32_MAX, LENGTH, 0);
+            ack(take(UINT32_MAX));
+            checkpoint();
+        }
+        CHECK(stats().read_seq < stats().next_seq);
+        if (variant % 2 != 0)
+            rebuild();
+        monotonic += DELAY;
+        check_order((enum reader)(variant / 2), count);
+        end();
+    }
+}
+
+/* Items in flight cannot be moved, so their segments are trimmed. */
+static void slow_items_do_not_fill_the_smallest_queue(void)
+{
+    struct delivery slow[8];
+    start(4, 0);
+    for (uint32_t id = 0; id < 8; id++) {
+        PUT(id, 100, 0);
+        slow[id] = take(id);
+        for (uint32_t i = 0; i < PER_SEGMENT; i++) {
+            CHECK(put_with_help(UINT32_MAX, 0));
+            ack(take(UINT32_MAX));
+        }
+    }
+    for (uint32_t id = 0; id < 8; id += 2)
+        nack(slow[id], DELAY);
+    rebuild();
+    for (uint32_t id = 1; id < 8; id += 2)
+        ack(take(id));
+    CHECK_EMPTY();
+    monotonic += DELAY + 2 * DUE_UNIT;
+    for (uint32_t id = 0; id < 8; id += 2)
+        ack(take(id));
+    CHECK_EQ(stats().depth + stats().lost_items, 0);
+    end();
+}
+
 int main(void)
 {
     RUN(the_queue_is_full_only_if_its_segments_are_dense);
     RUN(compaction_works_in_a_full_queue);
+    RUN(items_with_one_due_time_stay_in_order);
+    RUN(slow_items_do_not_fill_the_smallest_queue);
     return 0;
 }

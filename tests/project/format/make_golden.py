@@ -241,7 +241,7 @@ def describe(path: Path) -> dict[str, Any]:
             "damaged": report.counts.corrupt,
             "gaps": report.counts.gaps,
             "sealed": view.meta.sealed,
-            "ack_window": view.meta.window_items,
+            "window_items": view.meta.window_items,
         }
 
 

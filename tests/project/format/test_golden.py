@@ -70,7 +70,8 @@ def test_the_reader_finds_what_was_stored(unpacked: tuple[Path, dict[str, Any]],
     with inspect(path) as view:
         records = list(view.items())
         assert not view.trusted, "an unpacked copy has another inode"
-        assert view.meta.window_items == expected["ack_window"]
+        # In version 1, the size of the window was the option ack_window.
+        assert view.meta.window_items == expected.get("window_items", expected.get("ack_window"))
         assert view.meta.sealed == expected["sealed"]
     assert [described(r.seq, r.body, r.headers) for r in records] == wanted(expected)
     assert [record.id for record in records] == [item["id"] for item in expected["items"]]

@@ -7,6 +7,7 @@ import os
 import resource
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,13 +15,14 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._core import semaphore
-from mpqueue._model import sizing
+from mpqueue._model import layout, sizing
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
 from mpqueue.reader import Inspection, Report, inspect, verify
+from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 from mpqueue.reader.stats import read_stats
 
 EXAMPLES = """\
@@ -137,8 +139,7 @@ def _location(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "filesystem", _LIMITATIONS[kind])
     else:
         yield Advice("ok", "filesystem", f"{kind} has no known limitations")
-    segments = (file.stat() for file in view.path.glob("segment-*"))
-    if sparse := sum(segment.st_blocks * 512 < segment.st_size for segment in segments):
+    if sparse := sum(_is_sparse(view, generation) for generation in list_segments(view.path)):
         text = (
             f"{count(sparse, 'segment', 'are')} not fully allocated, so a put can fail partway "
             "if the disk fills up"
@@ -298,9 +299,21 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         yield Advice("warning", "blocked", text)
 
 
+def _is_sparse(view: Inspection, generation: int) -> bool:
+    """Return whether a segment has holes that a put could write to."""
+    try:
+        file = (view.path / layout.segment_name(generation)).stat()
+        if allocated_bytes(file) == file.st_size:
+            return False
+        with closing(SegmentFile(view.path, generation, view.source.meta)) as segment:
+            return segment.roll is None or not segment.roll.trimmed_bytes
+    except FileNotFoundError:
+        return False
+
+
 def _disk_space(view: Inspection) -> Iterator[Advice]:
     options = view.options
-    used = sum(file.stat().st_size for file in view.path.glob("segment-*"))
+    used = sum(allocated_bytes(file.stat()) for file in view.path.glob("segment-*"))
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
     # used, and one more is empty. Detached segments are only partly used too.

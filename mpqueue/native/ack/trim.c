@@ -1,0 +1,144 @@
+/* trim.c - Release the disk space of the settled frames in a detached segment.
+ *
+ * Compaction cannot move an item in flight, needs free disk space, and can fall behind. Trimming
+ * has none of these limits: each series of settled frames becomes a hole, and only the held items
+ * count toward max_segments from then on. The state word of a hole's first frame gives the hole's
+ * size.
+ *
+ * I1. A frame becomes part of a hole only if both cursor slots show that it is settled.
+ * I2. The state word of a hole is durable before its blocks are released, so no reader ever takes
+ *     the zeros for corruption.
+ * I3. No hole is made if a zero-copy view, a backup or a hard link may need the settled frames, or
+ *     if the segment is corrupt. The segment still counts as trimmed, so puts are not blocked.
+ * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file too
+ *     late can therefore tell that it was trimmed. */
+#include "ack/trim.h"
+
+#include <errno.h>
+#include <fcntl.h>
+
+#include "base/linux.h"
+#include "shm/meta.h"
+#include "log/frame.h"
+#include "log/mark.h"
+#include "log/segment.h"
+#include "producer/dedup_file.h"
+
+#define HOLES_MAX 64u /* per segment, unless the disk is nearly full; each costs a system call */
+
+struct trim {
+    struct mpq_queue *queue;
+    struct mpq_segment *mapping;
+    uint64_t settled_marks; /* the number that both cursor slots have committed */
+    uint64_t min_hole; /* in bytes */
+};
+
+static bool next_held(const struct trim *trim, struct mpq_frame_iter *iter)
+{
+    while (mpq_frame_next(trim->queue, iter))
+        if (mpq_mark_is_held(iter->frame.header.state, trim->settled_marks))
+            return true;
+    return false;
+}
+
+/* Calls `visit` for each series of settled frames that is large enough for a hole. */
+static void visit_holes(const struct trim *trim,
+                        void (*visit)(const struct trim *trim, uint64_t from, uint64_t to))
+{
+    struct mpq_frame_iter iter = {.segment = trim->mapping, .limit = UINT64_MAX};
+    uint64_t from = MPQ_SEGMENT_FIRST;
+    for (bool more = true; more; from = iter.next) {
+        more = next_held(trim, &iter);
+        const uint64_t to = more ? iter.offset : trim->mapping->bytes;
+        if (to >= from + MPQ_FRAME_HEADER + trim->min_hole)
+            visit(trim, from, to);
+    }
+}
+
+static void mark_hole(const struct trim *trim, uint64_t from, uint64_t to)
+{
+    mpq_store(*mpq_frame_state((void *)(trim->mapping->base + from)), mpq_hole_encode(to - from));
+}
+
+static void release_hole(const struct trim *trim, uint64_t from, uint64_t to)
+{
+    mpq_release_mapped_blocks(trim->queue->io, trim->mapping->base, from + MPQ_FRAME_HEADER, to);
+}
+
+/* Returns true if no zero-copy view, backup or hard link uses the file. */
+static bool is_private(const struct trim *trim)
+{
+    mpq_io *io = trim->queue->io;
+    char name[MPQ_NAME_MAX];
+    struct stat now;
+    mpq_segment_name(trim->mapping->generation, name);
+    const int fd =
+        trim->queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(trim->queue), name, O_RDWR, 0);
+    if (fd < 0)
+        return false;
+    const bool result = io->fstat(io, fd, &now) == 0 && now.st_nlink == 1 &&
+                        io->locked(io, fd, MPQ_BYTE_VIEWS) == 0;
+    io->close(io, fd);
+    return result;
+}
+
+/* Trims the segment of which `segment` is a snapshot. Returns its new trimmed_bytes. */
+static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
+{
+    struct mpq_queue *queue = trim->queue;
+    struct mpq_frame_iter iter = {.segment = trim->mapping, .limit = UINT64_MAX};
+    struct mpq_held_segment found = {0};
+    for (; next_held(trim, &iter); found.items++)
+        found.bytes += iter.frame.extent;
+    const bool intact = iter.corrupt_to == 0 && found.items >= segment->items;
+    const uint64_t bytes = mpq_held_weight(intact ? &found : segment);
+    const bool holes =
+        mpq_roll_set_trimmed(queue, trim->mapping, bytes) && intact && is_private(trim);
+    if (holes)
+        visit_holes(trim, mark_hole);
+    if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0)
+        mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
+    else if (holes && is_private(trim)) /* A new backup may have copied the old state words. */
+        visit_holes(trim, release_hole);
+    mpq_release_pages(queue->io, trim->mapping->base, trim->mapping->bytes);
+    return bytes;
+}
+
+/* Copies the record of the next segment to trim into *segment. Returns false if there is none. */
+static bool next_to_trim(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
+                         uint64_t *min_hole)
+{
+    bool found = false;
+    mpq_mutex_lock(&consumer->mutex);
+    *min_hole =
+        mpq_max64(MPQ_PAGE,
+                  consumer->held.disk_short ? 0 : consumer->queue->segment_size / HOLES_MAX);
+    for (uint32_t i = 0; i < consumer->held.count && !found; i++) {
+        const struct mpq_held_segment *at = &consumer->held.segments[i];
+        found = at->generation > segment->generation && mpq_held_needs_trim(consumer, at);
+        if (found)
+            *segment = *at;
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    return found;
+}
+
+void mpq_trim(struct mpq_consumer *consumer)
+{
+    struct mpq_queue *queue = consumer->queue;
+    struct mpq_held_segment segment = {0};
+    struct mpq_error error;
+    uint64_t min_hole;
+    /* Save the deduplication keys before discarding the frames that contain them. */
+    while (mpq_load(queue->control->poison_errno) == 0 &&
+           next_to_trim(consumer, &segment, &min_hole) && mpq_dedup_save(queue, &error) == MPQ_OK) {
+        /* Only reclamation removes a record, so the mapping stays valid without the mutex. */
+        const struct trim trim = {
+            queue, segment.mapping,
+            mpq_min64(consumer->slot_settled_marks[0], consumer->slot_settled_marks[1]), min_hole};
+        const uint64_t bytes = trim_segment(&trim, &segment);
+        mpq_mutex_lock(&consumer->mutex);
+        mpq_held_segment(consumer, segment.generation)->trimmed_bytes = bytes;
+        mpq_mutex_unlock(&consumer->mutex);
+    }
+}

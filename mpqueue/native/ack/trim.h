@@ -1,0 +1,11 @@
+/* trim.h - Release the disk space of the settled frames in a detached segment. */
+#ifndef MPQ_ACK_TRIM_H
+#define MPQ_ACK_TRIM_H
+
+#include "ack/inflight.h"
+
+/* Trims every segment for which mpq_held_needs_trim() is true. The caller holds cursor_mutex but
+ * not consumer->mutex, and has armed a SIGBUS guard. */
+void mpq_trim(struct mpq_consumer *consumer);
+
+#endif

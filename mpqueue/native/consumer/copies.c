@@ -1,0 +1,165 @@
+/* copies.c - Deliver the copies that compaction made in the place of their originals.
+ *
+ * The ready heap orders a copy by the seq of its original, but knows the copy only once the scan
+ * has reached it. The scan therefore runs ahead when the order depends on an unread copy.
+ *
+ * I1. consumer->copies covers the position and the due time of every unread copy.
+ * I2. Settling an original overwrites the due time in its mark. If a crash undoes that ack, the
+ *     original takes its due time and attempts from the copy, which was made durable first. */
+#include "consumer/copies.h"
+
+#include <stdlib.h>
+
+#include "base/array.h"
+#include "log/frame.h"
+#include "log/segment.h"
+#include "ack/attempts.h"
+#include "ack/timer.h"
+#include "retry/compaction.h"
+#include "consumer/scan.h"
+
+bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
+{
+    /* Only puts share a due time. That of a retry depends on the moment of its nack. */
+    if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
+        return false;
+    const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);
+    return due >= consumer->copies.first_due && due <= consumer->copies.last_due;
+}
+
+bool mpq_copies_due(const struct mpq_consumer *consumer)
+{
+    mpq_io *io = consumer->queue->io;
+    return mpq_copies_unread(consumer) && io->wall_ns(io) >= consumer->copies.first_due;
+}
+
+mpq_status mpq_copies_scan(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    mpq_status status = MPQ_OK;
+    while (status == MPQ_OK && mpq_copies_unread(consumer))
+        status = mpq_scan_ahead(consumer, error);
+    return status == MPQ_EMPTY ? MPQ_OK : status;
+}
+
+/* ---- finding the copies of previous consumers */
+
+struct delayed_copy {
+    uint64_t original_seq, deadline;
+    uint16_t attempts;
+};
+
+struct delayed_copies {
+    struct delayed_copy *list;
+    uint32_t count, capacity;
+    bool incomplete; /* Memory ran out. */
+};
+
+static void add(struct mpq_consumer *consumer, struct delayed_copies *copies,
+                struct delayed_copy copy)
+{
+    struct delayed_copy *list = mpq_array_reserve(consumer->queue->io, copies->list, sizeof copy,
+                                                  copies->count, &copies->capacity);
+    copies->incomplete |= list == NULL;
+    if (list == NULL)
+        return;
+    copies->list = list;
+    list[copies->count++] = copy;
+}
+
+static void find_in_segment(struct mpq_consumer *consumer, struct mpq_frame_iter iter,
+                            struct mpq_segment *segment, struct delayed_copies *copies)
+{
+    struct mpq_queue *queue = consumer->queue;
+    while (mpq_frame_next(queue, &iter)) {
+        const struct mpq_frame *header = &iter.frame.header;
+        if (iter.frame.code != MPQ_READY || (header->flags & MPQ_FLAG_DELAYED) == 0)
+            continue;
+        const uint64_t original_seq =
+            mpq_original_seq(queue, segment->base + iter.offset + MPQ_FRAME_HEADER,
+                             header->ext_length, header->seq);
+        if (original_seq == header->seq || !mpq_body_is_valid(queue, segment, iter.offset, header))
+            continue;
+        mpq_compaction_note_copy(consumer, MPQ_POSITION(segment->generation, iter.next),
+                                 mpq_frame_due(segment, iter.offset, header));
+        const struct mpq_scan_result item = {
+            .segment = segment, .offset = iter.offset, .frame = iter.frame};
+        const uint64_t deadline = mpq_delay_deadline(consumer, segment, iter.offset, header);
+        if (deadline != 0 && consumer->ready.count != 0)
+            add(consumer, copies,
+                (struct delayed_copy){original_seq, deadline, mpq_attempts_inherited(&item)});
+    }
+}
+
+static void find_unread(struct mpq_consumer *consumer, struct delayed_copies *copies)
+{
+    const struct mpq_control *control = consumer->queue->control;
+    const uint64_t start =
+        mpq_max64(consumer->read_position, MPQ_POSITION(mpq_load(control->oldest_generation), 0));
+    const uint64_t end = mpq_min64(mpq_tail_position(control), mpq_load(control->delayed_end));
+    for (uint64_t at = start; at < end && at - start < MPQ_POSITION(MPQ_RING, 0);
+         at = MPQ_POSITION(MPQ_POSITION_GEN(at) + 1, 0)) {
+        struct mpq_segment *segment =
+            mpq_segment_acquire(consumer->queue, MPQ_POSITION_GEN(at), NULL);
+        if (segment == NULL)
+            continue;
+        struct mpq_frame_iter iter = mpq_frames_below(segment, end);
+        iter.next = MPQ_POSITION_OFF(at);
+        find_in_segment(consumer, iter, segment, copies);
+        mpq_segment_release(segment);
+    }
+}
+
+static void find_held(struct mpq_consumer *consumer, struct delayed_copies *copies)
+{
+    for (uint32_t i = 1; i <= consumer->delays.count; i++) {
+        const struct mpq_heap_node node = consumer->delays.nodes[i];
+        if (node.entry->copied)
+            add(consumer, copies,
+                (struct delayed_copy){mpq_entry_original_seq(consumer, node.entry), node.key,
+                                      node.entry->attempts});
+    }
+}
+
+static int compare(const void *left, const void *right)
+{
+    const struct delayed_copy *a = left, *b = right;
+    return (a->original_seq > b->original_seq) - (a->original_seq < b->original_seq);
+}
+
+/* Delays each ready item that has a delayed copy. Returns false if out of memory. */
+static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies *copies)
+{
+    qsort(copies->list, copies->count, sizeof *copies->list, compare);
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true)) {
+        const struct delayed_copy key = {.original_seq = mpq_entry_original_seq(consumer, entry)};
+        const struct delayed_copy *copy =
+            bsearch(&key, copies->list, copies->count, sizeof key, compare);
+        if (copy == NULL)
+            continue;
+        if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
+            return false;
+        mpq_heap_remove(&consumer->ready, entry);
+        mpq_delay_begin(consumer, entry, copy->deadline);
+        entry->attempts = (uint16_t)mpq_max64(entry->attempts, copy->attempts);
+        entry->confirmed = true;
+        mpq_entry_store(consumer, entry);
+    }
+    return true;
+}
+
+mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    /* A power cut can undo the count of the first moves, but then their originals are held. */
+    if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
+        return MPQ_OK;
+    struct delayed_copies copies = {0};
+    find_unread(consumer, &copies);
+    if (consumer->ready.count != 0)
+        find_held(consumer, &copies);
+    const bool done =
+        !copies.incomplete && (copies.count == 0 || delay_originals(consumer, &copies));
+    consumer->queue->io->free(consumer->queue->io, copies.list);
+    return done ? MPQ_OK : mpq_fail_memory(consumer, error);
+}

@@ -1,0 +1,126 @@
+"""Slow and failing jobs do not block puts, waste disk space or distort the counts."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue._core import backup
+from mpqueue.reader import verify
+
+JOBS = 64
+MIB = 1 << 20
+
+
+def _disk_bytes(spool: Path) -> int:
+    return sum(file.stat().st_blocks * 512 for file in spool.iterdir())
+
+
+def _start_jobs(
+    q: mpqueue.Queue, c: mpqueue.Consumer, count: int = JOBS
+) -> list[mpqueue.Item[bytes]]:
+    """Leave one item in flight in each of `count` segments."""
+    jobs = []
+    for number in range(count):
+        q.put(b"job %d" % number, timeout=10)
+        jobs.append(c.reserve(timeout=0))
+        for _ in range(5):
+            q.put(bytes(q.options.segment_size // 5), timeout=10)
+            c.reserve(timeout=0).ack()
+    return jobs
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("reboot", [False, True])
+def test_long_jobs_do_not_fill_a_small_queue(
+    open_queue: OpenQueue, spool: Path, reboot: bool
+) -> None:
+    bodies = [b"job %d" % number for number in range(JOBS)]
+    q = open_queue(max_bytes=MIB, durability="none")
+    c = q.consumer()
+    jobs = _start_jobs(q, c)
+    seqs = [job.seq for job in jobs]
+    c.checkpoint()
+    assert q.stats().disk_bytes <= _disk_bytes(spool) <= 8 * MIB
+    assert not q.full()
+    assert not verify(spool).corrupt
+    if reboot:
+        q.close()
+        (spool / "control").unlink()
+        q = open_queue()
+        assert _disk_bytes(spool) <= 8 * MIB
+        q.put(bytes(MIB // 4), timeout=0)
+        c = q.consumer()
+        jobs = list(c.reserve_many(JOBS, timeout=0))
+    assert [(job.seq, job.body) for job in jobs] == list(zip(seqs, bodies, strict=True))
+    c.ack_many(jobs)
+    c.checkpoint()
+    c.ack_many(_start_jobs(q, c, 1))
+    assert q.stats().lost_items == 0
+    assert len(list(spool.glob("segment-*"))) <= q.options.max_segments
+
+
+def test_trimming_preserves_the_views_of_acked_items(open_queue: OpenQueue) -> None:
+    q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
+    with q.consumer(views=True) as c:
+        q.put(b"x" * 20_000)
+        with c.reserve() as item:
+            view = item.body
+        c.ack_many(_start_jobs(q, c, 8))
+        assert view == b"x" * 20_000
+
+
+def test_a_backup_starts_again_if_a_segment_is_trimmed_before_it_is_locked(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
+    lock_segments = backup._Snapshot.lock_segments
+    jobs: list[mpqueue.Item[bytes]] = []
+
+    def consume_first(snapshot: backup._Snapshot) -> bool:
+        if not jobs:
+            c.ack_many(c.reserve_many(2))
+            jobs.extend(_start_jobs(q, c, 2))
+            c.checkpoint()
+        return lock_segments(snapshot)
+
+    with q.consumer() as c:
+        q.put_many([b"acked during the backup"] * 2)
+        monkeypatch.setattr(backup._Snapshot, "lock_segments", consume_first)
+        mpqueue.backup(spool, tmp_path / "copy")
+        c.ack_many(jobs)
+    with mpqueue.Queue(tmp_path / "copy") as copy, copy.consumer() as c:
+        items = c.reserve_many(100, timeout=0)
+        assert [item.body for item in items if item.body.startswith(b"job")] == [b"job 0", b"job 1"]
+        c.ack_many(items)
+        assert (copy.stats().depth, copy.stats().lost_items) == (0, 0)
+
+
+def test_other_handles_count_an_expired_lease_as_ready(open_queue: OpenQueue) -> None:
+    q, other = open_queue(lease_timeout=0.02, durability="none"), open_queue()
+    q.put(b"job")
+    with q.consumer() as c:
+        job = c.reserve()
+        while other.empty():
+            time.sleep(0.005)
+        assert (other.stats().ready_items, other.stats().reserved_items) == (1, 0)
+        with pytest.raises(mpqueue.StaleItem):
+            job.ack()
+
+
+def test_an_item_without_a_dead_letter_is_not_ready_and_can_be_purged(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    q, other = open_queue(max_attempts=1), open_queue()
+    (spool / "dead").write_bytes(b"in the way")
+    q.put(b"failing")
+    with q.consumer() as c:
+        c.reserve().nack()
+        assert c.reserve(timeout=0) is None
+        assert (q.qsize(), other.qsize(), other.stats().delayed_items) == (0, 0, 1)
+        assert q.purge() == 1
+        assert (other.stats().depth, other.stats().delayed_items) == (0, 0)
