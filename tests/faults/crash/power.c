@@ -275,7 +275,7 @@ static void put_some(struct run *run, struct mpq_queue *queue, uint32_t count)
         status = put_items(run, queue, items, count, &no_wait, seqs, &ticket, &error);
     }
     seq = seqs[0];
-    if (status == MPQ_FULL || status == MPQ_TOO_LARGE) {
+    if (is_refused(run, status) || status == MPQ_TOO_LARGE) {
         oracle->items = first;
         memset(&oracle->put[first], NOTHING, count);
         return;

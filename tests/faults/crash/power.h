@@ -123,4 +123,10 @@ void dead_letters_drain(const struct run *run, struct shadow *after, int state,
                         struct mpq_queue *queue, struct mpq_consumer *consumer,
                         uint8_t *dead_letters);
 
+/* Returns true if a put failed because the queue or the simulated disk is full. */
+static inline bool is_refused(const struct run *run, mpq_status status)
+{
+    return status == MPQ_FULL || (status == MPQ_NO_SPACE && run->world->max_file != 0);
+}
+
 #endif

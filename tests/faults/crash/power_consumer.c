@@ -90,7 +90,6 @@ void consumer_interrupted(struct run *run)
             run->oracle.duplicated[id] = true;
         }
     run->compacting = run->waiting = false;
-    run->world->max_file = 0;
     run->moving = -1;
 }
 
@@ -172,10 +171,8 @@ static void wait_for_work(struct run *run)
     else if (run->compacting && run->has_kills && one_in(run, 3))
         run->world->kill_at = run->world->calls + 1 + shadow_random(run->world) % 4;
     run->waiting = true;
-    run->world->max_file = run->world->low ? run->options.segment_size - 1 : 0;
     must(run, mpq_reserve_wait(run->consumer, &no_timeout, &error), &error);
     run->compacting = run->waiting = false;
-    run->world->max_file = 0;
     if (mpq_load(control->moved_items) != moved)
         note_compaction(run, false);
 }
@@ -222,7 +219,7 @@ static bool move(struct run *run, const struct delivery *item)
     if (run->has_moves && one_in(run, 5)) {
         run->oracle.moves[item->id]++;
         const mpq_status status = mpq_requeue(run->consumer, item->seq, item->token, &error);
-        moved = status != MPQ_FULL; /* Otherwise the item is still in flight. */
+        moved = !is_refused(run, status); /* Otherwise the item is still in flight. */
         if (moved)
             must(run, status, &error);
     }
@@ -271,6 +268,8 @@ void consumer_consume(struct run *run)
     uint32_t count = 0, acks = 0, bad = 0;
     if (run->has_delays && one_in(run, 10))
         run->world->clock_ns += TICK_NS;
+    if (run->world->low && one_in(run, 4)) /* At times, the disk has no room for a whole segment. */
+        run->world->max_file = run->world->max_file == 0 ? run->options.segment_size - 1 : 0;
     const uint32_t want = 1 + (uint32_t)(shadow_random(run->world) % 16);
     const mpq_status status = mpq_reserve_many_try(run->consumer, items, want, 0, &count, &error);
     if (status == MPQ_AGAIN)
