@@ -92,7 +92,7 @@ static bool collector_complete(struct consumer_object *self, const struct collec
            at_end;
 }
 
-enum step { STEP_ERROR, STEP_STOP, STEP_CONTINUE, STEP_WAIT };
+enum step { STEP_ERROR, STEP_STOP, STEP_CONTINUE, STEP_WORK, STEP_WAIT };
 
 /* Reserves up to CHUNK items, adds them to the collector, and returns what the caller should do
  * next. STEP_ERROR means that an exception is set. */
@@ -122,7 +122,7 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         return self->pending ? STEP_STOP : STEP_CONTINUE;
     case MPQ_EMPTY:
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
-    case MPQ_AGAIN: return STEP_WAIT;
+    case MPQ_AGAIN: return STEP_WORK;
     default:
         /* Return the items collected so far. The next call gets the same error and raises it. */
         if (collector->got && status != MPQ_CLOSED)
@@ -159,6 +159,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
     if (timeout == 0)
         linger = 0;
     bool lingering = false, last = false;
+    uint64_t worked_at = 0; /* the number of items collected when the consumer last did work */
     while (collector->got < collector->wanted && !collector_at_byte_limit(self, collector)) {
         if (collector->got && !lingering) {
             lingering = true;
@@ -172,8 +173,11 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             break;
         if (step == STEP_CONTINUE)
             continue;
-        if (last || (lingering && linger == 0))
+        /* Compaction may run once between two chunks, so that it does not cut the batch short. */
+        const bool work = step == STEP_WORK && worked_at != collector->got;
+        if (!work && (last || (lingering && linger == 0)))
             break;
+        worked_at = collector->got;
         collector_set_prefetched(self->role, collector, true);
         int more = wait_for_items(self, deadline);
         if (more < 0)

@@ -74,13 +74,13 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     detached = detached_segments(view) if "max_segments" in reached else 0
     if detached:
         text += f"; {describe_detached(view)}"
-    text += f"; {_ways_to_free_space(now, detached)}"
+    text += f"; {_ways_to_free_space(now)}"
     if assignments := _valid_assignments(changes, options):
         text += f", or run {command(view, 'set', *assignments)}"
     yield text
 
 
-def _ways_to_free_space(now: Stats | None, detached: int) -> str:
+def _ways_to_free_space(now: Stats | None) -> str:
     if now is None:
         return "start a consumer"
     ways = []
@@ -88,9 +88,7 @@ def _ways_to_free_space(now: Stats | None, detached: int) -> str:
         ways.append(f"settle the {count(now.reserved_items, 'item')} in flight")
     if now.ready_items:
         ways.append("consume the ready items")
-    if now.delayed_items and detached and not now.consumer_attached:
-        ways.append("start a consumer to compact the segments that are mostly empty")
-    elif not ways:
+    if not ways:
         ways.append("consume the delayed items when they are due")
     return " and ".join(ways)
 
@@ -156,9 +154,9 @@ def _disk(view: Inspection, now: Stats | None) -> Iterator[str]:
             "segment; "
         )
         remedy = f"free at least {output.human_bytes(needed)}"
-        if detached := detached_segments(view):
+        if detached_segments(view):
             text += f"{describe_detached(view)}; "
-            remedy += f", or {_ways_to_free_space(now, detached)}"
+            remedy += f", or {_ways_to_free_space(now)}"
         yield text + remedy
     elif disk.f_files and not disk.f_favail:
         yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
