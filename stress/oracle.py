@@ -215,7 +215,7 @@ def _check_progress(
 
     Ready items are delivered in seq order. A reserve that begins while an item is ready must
     therefore neither time out nor return a later item instead. A copy that compaction made keeps
-    the place of its original.
+    the place of its original. Later items may go before an item that has failed twice.
     """
     previous: dict[int, Delivery] = {}
     # The deliveries whose original seq is higher than that of all later ones. The first of them
@@ -233,7 +233,7 @@ def _check_progress(
             if scenario.uses("max_attempts") and delivery.attempts > 2:
                 since = max(since, delivery.role_began)
             at = bisect_right(peaks, since, key=lambda peak: peak.began)
-            if at < len(peaks) and peaks[at].origin > delivery.seq:
+            if delivery.attempts <= 2 and at < len(peaks) and peaks[at].origin > delivery.seq:
                 verdict.report(f"seq {delivery.seq}: was ready, but seq {peaks[at].seq} came first")
             timeouts = reserves.timeouts
             missed = bisect_right(timeouts, delivery.at) - bisect_right(timeouts, since)

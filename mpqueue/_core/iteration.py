@@ -219,8 +219,9 @@ class IterationMixin(Generic[T]):
         """Iterate once over the items that are in the queue now.
 
         Each item is delivered at most once, even if it is nacked. Items put after this call are
-        left in the queue, as are items that are delayed or in flight when the pass reaches them.
-        The pass waits up to one second for a producer that is in the middle of a put.
+        left in the queue, as are items that are in flight when the pass reaches them. Items that
+        become due during the pass may be left too. The pass waits up to one second for a producer
+        that is in the middle of a put.
 
         Args:
             ack: See follow().

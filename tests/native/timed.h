@@ -3,7 +3,9 @@
 #ifndef MPQ_TEST_TIMED_H
 #define MPQ_TEST_TIMED_H
 
+#include <signal.h>
 #include <stdatomic.h>
+#include <sys/wait.h>
 
 #include "base/io.h"
 #include "base/util.h"
@@ -80,6 +82,14 @@ static inline void end(void)
 {
     detach();
     fixture_remove(&fixture);
+}
+
+/* Gives the queue a backoff with a single step. */
+static inline void set_backoff(uint64_t ns)
+{
+    const struct mpq_call call = FOREVER;
+    const struct mpq_options options = {.backoff_count = 1, .backoff_ns = {ns}};
+    CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_BACKOFF, &options, &call, &error), MPQ_OK, error);
 }
 
 static inline void restart_consumer(void)
@@ -170,6 +180,23 @@ static inline struct delivery take(uint32_t id)
     CHECK_STATUS(try_take(&delivery), MPQ_OK, error);
     CHECK_EQ(delivery.id, id);
     return delivery;
+}
+
+/* Lets another process reserve the items from `first` up to `end` and then die. */
+static inline void crash_with(uint32_t first, uint32_t end)
+{
+    int status;
+    detach();
+    const pid_t child = fork();
+    if (child == 0) {
+        attach();
+        for (uint32_t id = first; id < end; id++)
+            (void)take(id);
+        raise(SIGKILL);
+    }
+    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) &&
+          WTERMSIG(status) == SIGKILL);
+    attach();
 }
 
 #define CHECK_EMPTY() CHECK_STATUS(try_take(&(struct delivery){0}), MPQ_EMPTY, error)

@@ -4,8 +4,8 @@
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
  * An attempt is confirmed if no other item can have caused it to fail: the item was nacked,
- * its lease expired, the consumer was closed, or nothing else was in flight. If the consumer dies
- * with several items in flight, their attempts remain unconfirmed (see retry/isolation.c).
+ * its lease expired, or nothing else was in flight. If the consumer dies with several items in
+ * flight, their attempts remain unconfirmed (see ack/order.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
@@ -135,18 +135,25 @@ void mpq_attempts_refund(struct mpq_entry *entry)
     entry->uncounted = true;
 }
 
-void mpq_attempts_confirm_all(struct mpq_consumer *consumer)
+void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->in_flight == 0)
+    if (consumer->in_flight == 0 || consumer->failed)
         return;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->uncounted &&
-            mpq_attempts_exhausted(consumer, entry->attempts)) {
+            !mpq_attempts_exhausted(consumer, entry->attempts)) {
             entry->confirmed = true;
             mpq_entry_store(consumer, entry);
         }
+}
+
+void mpq_consumer_set_failed(struct mpq_consumer *consumer)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    consumer->failed = true;
+    mpq_consumer_unlock_if_local(consumer, locked);
 }
 
 void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts)

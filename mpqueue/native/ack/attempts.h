@@ -31,8 +31,9 @@ void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *e
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Confirms the attempts of all items in flight, because the consumer is closing normally. */
-void mpq_attempts_confirm_all(struct mpq_consumer *consumer);
+/* Confirms the attempts of the items in flight, unless the application has failed. A last attempt
+ * stays unconfirmed in any case, so that no item is dead-lettered on a guess. */
+void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
 /* Stores the entry's attempts and due time where the next consumer will find them. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);

@@ -1,5 +1,7 @@
 /* heap.c - A binary min-heap of entries that can remove any of its entries.
  *
+ * Entries with equal keys are ordered by seq.
+ *
  * I1. nodes[entry->heap_index].entry is the entry, for every entry in the heap.
  * I2. entry->heap_index is 0 if the entry is in no heap. */
 #include "ack/heap.h"
@@ -12,17 +14,22 @@ static void place(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node no
     node.entry->heap_index = index;
 }
 
+static bool precedes(struct mpq_heap_node a, struct mpq_heap_node b)
+{
+    return a.key != b.key ? a.key < b.key : a.entry->seq < b.entry->seq;
+}
+
 /* Inserts a node, starting at the vacant `index` and sifting up or down. */
 static void sift(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node node)
 {
     const struct mpq_heap_node *nodes = heap->nodes;
-    for (; index > 1 && nodes[index / 2].key > node.key; index /= 2)
+    for (; index > 1 && precedes(node, nodes[index / 2]); index /= 2)
         place(heap, index, nodes[index / 2]);
     for (uint32_t child; index <= heap->count / 2; index = child) {
         child = 2 * index;
-        if (child < heap->count && nodes[child + 1].key < nodes[child].key)
+        if (child < heap->count && precedes(nodes[child + 1], nodes[child]))
             child++;
-        if (nodes[child].key >= node.key)
+        if (!precedes(nodes[child], node))
             break;
         place(heap, index, nodes[child]);
     }

@@ -414,11 +414,12 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key)
 {
     const struct mpq_heap *ready = &consumer->ready;
-    if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key)
+    if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key || key > MPQ_SEQ_MAX)
         return mpq_heap_search(ready, key);
     /* The remaining keys are seqs, so the search need not visit the entries with lower keys. */
     struct mpq_entry *entry = mpq_entry_next(consumer, key, true);
-    while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key))
+    while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key ||
+                             mpq_heap_key(ready, entry) > MPQ_SEQ_MAX))
         entry = mpq_entry_next(consumer, entry->seq + 1, true);
     return entry;
 }

@@ -93,7 +93,8 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the ready entry with the lowest key that is at least `key`, or NULL. */
+/* Returns the ready entry with the lowest key that is at least `key`, or NULL. If `key` is a seq,
+ * the search may overlook repeated failures (see order.c). */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

@@ -18,6 +18,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "ack/order.h"
 #include "ack/recount.h"
 #include "ack/timer.h"
 
@@ -38,10 +39,13 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     struct mpq_entry found = mpq_entry_from_frame(item, position, MPQ_ENTRY_READY);
     if (!mpq_heap_reserve(queue->io, deadline != 0 ? &consumer->delays : &consumer->ready))
         return mpq_fail_memory(consumer, error);
-    if (deadline != 0)
+    if (deadline != 0) {
         mpq_delay_begin(consumer, &found, deadline);
-    else
-        mpq_heap_set(&consumer->ready, &found, mpq_ready_key(consumer, &found));
+    } else {
+        const uint64_t key =
+            mpq_order_inherit(consumer, found.seq, found.attempts, found.confirmed);
+        mpq_heap_set(&consumer->ready, &found, key != 0 ? key : mpq_ready_key(consumer, &found));
+    }
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
 

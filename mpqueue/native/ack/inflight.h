@@ -43,6 +43,12 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
     uint64_t last_key; /* No copy has had a higher key in the ready heap. */
 };
 
+struct mpq_order { /* see order.c */
+    uint64_t others_end; /* Unread items below this seq go before repeated failures. */
+    uint64_t retries; /* the number of keys that have been given to retries */
+    bool has_retries; /* The ready heap may contain such a key. */
+};
+
 struct mpq_consumer {
     struct mpq_queue *queue;
     uint64_t incarnation; /* identifies the member that opened this consumer */
@@ -67,10 +73,12 @@ struct mpq_consumer {
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     struct mpq_isolation isolation;
+    struct mpq_order order;
     struct mpq_copies copies;
     uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
+    bool failed; /* See mpq_consumer_set_failed(). */
     bool ordered; /* See mpq_keep_order(). */
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */

@@ -11,6 +11,7 @@
 #include "ack/timer.h"
 
 #include "log/frame.h"
+#include "ack/order.h"
 
 /* Smaller changes of the wall clock are ignored. */
 #define CLOCK_STEP_NS ((int64_t)MPQ_MS)
@@ -180,6 +181,16 @@ uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *en
     return key;
 }
 
+void mpq_ready_restore_order(struct mpq_consumer *consumer, uint64_t first_key)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_READY && mpq_heap_key(&consumer->ready, entry) >= first_key)
+            mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
+    consumer->order.has_retries = false;
+}
+
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -189,7 +200,9 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
             return mpq_fail_memory(consumer, error);
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
-        const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
+        uint64_t key = mpq_order_retry(consumer, entry);
+        if (key == 0)
+            key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
         mpq_heap_set(&consumer->ready, entry, key);
     }
@@ -202,7 +215,7 @@ static void end_retry_delays(struct mpq_consumer *consumer)
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, false)) {
         struct mpq_frame_info info;
-        if (read_header(consumer, entry, &info) != NULL &&
+        if (entry->state == MPQ_ENTRY_DELAYED && read_header(consumer, entry, &info) != NULL &&
             (info.header.flags & MPQ_FLAG_DELAYED) == 0)
             mpq_heap_set(&consumer->delays, entry, 0);
     }
@@ -212,6 +225,7 @@ mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     consumer->ordered = true;
+    mpq_ready_restore_order(consumer, 0);
     end_retry_delays(consumer);
     status = mpq_delays_expire(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);

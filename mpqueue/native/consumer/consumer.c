@@ -253,7 +253,7 @@ mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *cal
 static mpq_status confirm_attempts(struct mpq_consumer *consumer)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, NULL);
-    mpq_attempts_confirm_all(consumer);
+    mpq_attempts_confirm_on_close(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -264,8 +264,7 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     mpq_notify_stop(consumer);
     mpq_cursor_writer_stop(consumer);
     mpq_dead_letter_close(consumer);
-    /* If this fails, the items merely get one more attempt than max_attempts allows. */
-    (void)confirm_attempts(consumer);
+    (void)confirm_attempts(consumer); /* If this fails, the close counts as a crash. */
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);

@@ -9,6 +9,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "ack/order.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "retry/dead_letter.h"
@@ -19,12 +20,36 @@
 #define DISCARD_BATCH 1024u /* items that are scanned before they are discarded */
 #define ISOLATION_POLL_NS (100 * MPQ_MS)
 
+/* Returns the ready item after `entry` in the order of delivery, or the first if `entry` is NULL.
+ */
+static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    const uint64_t key = entry != NULL ? mpq_heap_key(&consumer->ready, entry) + 1 : 0;
+    struct mpq_entry *next = mpq_ready_from(consumer, key);
+    return next == NULL && key < MPQ_KEY_CRASHED ? mpq_ready_from(consumer, MPQ_KEY_CRASHED) : next;
+}
+
+/* Advances the scan until the next `count` items to be delivered are in the ready heap. */
+static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
+                                   struct mpq_error *error)
+{
+    mpq_status status = mpq_copies_due(consumer) ? mpq_copies_scan(consumer, error) : MPQ_OK;
+    uint32_t known = 0;
+    for (const struct mpq_entry *entry = ready_after(consumer, NULL);
+         entry != NULL && known < count &&
+         !mpq_scan_goes_first(consumer, mpq_heap_key(&consumer->ready, entry));
+         entry = ready_after(consumer, entry))
+        known++;
+    for (; status == MPQ_OK && known < count; known++)
+        status = mpq_scan_ahead(consumer, error);
+    return status;
+}
+
 static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, uint32_t count,
                        uint32_t *found, struct mpq_error *error)
 {
-    uint64_t key = 0;
-    for (struct mpq_entry *entry; *found < count && (entry = mpq_ready_from(consumer, key)) != NULL;
-         key = mpq_heap_key(&consumer->ready, entry) + 1) {
+    for (struct mpq_entry *entry = ready_after(consumer, NULL); entry != NULL && *found < count;
+         entry = ready_after(consumer, entry)) {
         /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
          * lost or moves them to the dead-letter queue. */
         if (!(entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts)) &&
@@ -40,10 +65,8 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     status = mpq_process_deadlines(consumer, error);
     consumer->peeking = true;
-    if (status == MPQ_OK && mpq_copies_due(consumer))
-        status = mpq_copies_scan(consumer, error);
-    while (status == MPQ_OK && consumer->ready.count < count)
-        status = mpq_scan_ahead(consumer, error);
+    if (status == MPQ_OK)
+        status = scan_until_known(consumer, count, error);
     consumer->peeking = false;
     if (status == MPQ_OK || status == MPQ_EMPTY || status == MPQ_CORRUPT) {
         read_ready(consumer, items, count, found, error);

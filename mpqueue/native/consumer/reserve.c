@@ -1,7 +1,7 @@
-/* reserve.c - Deliver the ready item with the lowest sequence number.
+/* reserve.c - Deliver the next ready item.
  *
- * The item comes from the ready heap or, if that is empty, from the scan. A run is a series of
- * equally sized items that are adjacent in one segment.
+ * The item comes from the ready heap or, if that is empty, from the scan. ack/order.c describes
+ * the exceptions. A run is a series of equally sized items that are adjacent in one segment.
  *
  * I1. The header and body checksums are verified before an item is delivered.
  * I2. The attempt is counted in the control file before the item is delivered, unless the
@@ -15,7 +15,9 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "ack/order.h"
 #include "ack/reread.h"
+#include "ack/timer.h"
 #include "ack/window.h"
 #include "retry/compaction.h"
 #include "retry/dead_letter.h"
@@ -63,31 +65,63 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Sets range->next for the item that it finds. */
+/* Returns true if more items in the range will become ready shortly. */
+static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
+{
+    const struct mpq_queue *queue = consumer->queue;
+    const bool unflushed = consumer->read_position >= consumer->limit &&
+                           consumer->read_position < mpq_tail_position(queue->control) &&
+                           mpq_load(queue->control->poison_errno) == 0;
+    return consumer->isolation.blocking ||
+           (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
+}
+
+/* Sets range->next for the item that it finds. A pass over a range delivers each item once, so
+ * retries cannot starve anything and keep their positions. Items that crashed the consumer go last.
+ */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
     mpq_status status = mpq_copies_due(consumer) ? mpq_copies_scan(consumer, error) : MPQ_OK;
     if (status != MPQ_OK)
         return status;
+    if (range->first == 0 && consumer->order.has_retries)
+        mpq_ready_restore_order(consumer, MPQ_KEY_RETRY);
     struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
     if (entry != NULL && mpq_heap_key(&consumer->ready, entry) < range->end) {
         range->next = mpq_heap_key(&consumer->ready, entry) + 1;
         return read_ready(consumer, entry, out, error);
     }
     status = mpq_scan_next(consumer, out, error);
-    if (status != MPQ_OK)
+    if (status == MPQ_OK && out->frame.header.seq < range->end) {
+        range->next = out->frame.header.seq + 1;
+        return MPQ_OK;
+    }
+    if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
-    range->next = out->frame.header.seq + 1;
-    return range->next <= range->end ? MPQ_OK : MPQ_EMPTY;
+    entry = mpq_ready_from(consumer, MPQ_KEY_CRASHED);
+    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= MPQ_KEY_RETRY ||
+        is_incomplete(consumer, range))
+        return MPQ_EMPTY;
+    range->next = range->end;
+    return read_ready(consumer, entry, out, error);
+}
+
+static inline bool scan_is_next(const struct mpq_consumer *consumer)
+{
+    return consumer->ready.count == 0 ||
+           mpq_scan_goes_first(consumer, mpq_heap_min(&consumer->ready));
 }
 
 static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                                     struct mpq_error *error)
 {
-    return MPQ_UNLIKELY(consumer->ready.count != 0)
-               ? read_ready(consumer, mpq_heap_top(&consumer->ready), out, error)
-               : mpq_scan_next(consumer, out, error);
+    if (MPQ_LIKELY(scan_is_next(consumer))) {
+        const mpq_status status = mpq_scan_next(consumer, out, error);
+        if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
+            return status;
+    }
+    return read_ready(consumer, mpq_heap_top(&consumer->ready), out, error);
 }
 
 static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mpq_range *range,
@@ -115,8 +149,9 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     isolation->waiting = false;
     for (;;) {
         mpq_status status = next_candidate(consumer, range, out, error);
-        if (status != MPQ_OK || !mpq_attempts_exhausted(consumer, out->attempts) ||
-            (consumer->peeking && !out->confirmed))
+        if (status != MPQ_OK || (consumer->peeking && !out->confirmed) ||
+            !(mpq_attempts_exhausted(consumer, out->attempts) ||
+              mpq_isolation_excludes(consumer, out)))
             return status;
         struct mpq_entry *entry = mpq_ready_entry(consumer, out);
         if (entry == NULL)
@@ -225,17 +260,6 @@ static mpq_status empty_or_sealed(struct mpq_consumer *consumer, struct mpq_erro
     return mpq_fail(error, MPQ_SEALED, "%s: %s; no more items will arrive", queue->path,
                     mpq_load(queue->shutdown) == MPQ_SHUTDOWN_NONE ? "sealed and drained"
                                                                    : "this handle was shut down");
-}
-
-/* Returns true if more items in the range will become ready shortly. */
-static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
-{
-    const struct mpq_queue *queue = consumer->queue;
-    const bool unflushed = consumer->read_position >= consumer->limit &&
-                           consumer->read_position < mpq_tail_position(queue->control) &&
-                           mpq_load(queue->control->poison_errno) == 0;
-    return consumer->isolation.blocking ||
-           (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
 }
 
 static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_range *range,
@@ -440,27 +464,20 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
                                struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    struct mpq_scan_result out;
-    if (check_pending(consumer, error)) {
+    if (check_pending(consumer, error))
         status = error->status;
-    } else if (must_compact(consumer, 1)) {
+    else if (must_compact(consumer, 1))
         status = MPQ_AGAIN;
-    } else if (consumer->ready.count != 0) {
+    else if (scan_is_next(consumer))
+        status = mpq_scan_ahead(consumer, error);
+    if ((status == MPQ_OK || status == MPQ_EMPTY) && consumer->ready.count != 0) {
         const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
         *seq = entry->seq;
         mpq_settle(consumer, *seq, entry->extent, MPQ_SETTLE_SKIP);
         mpq_settle_commit(consumer);
-    } else {
-        status = mpq_scan_next(consumer, &out, error);
-        if (status == MPQ_OK) {
-            *seq = out.frame.header.seq;
-            (void)mpq_window_append(consumer, &out, MPQ_ENTRY_READY);
-            mpq_settle(consumer, *seq, out.frame.extent, MPQ_SETTLE_SKIP);
-            mpq_settle_commit(consumer);
-            mpq_scan_publish(consumer);
-        } else if (status == MPQ_EMPTY) {
-            status = empty_or_sealed(consumer, error);
-        }
+        status = MPQ_OK;
+    } else if (status == MPQ_EMPTY) {
+        status = empty_or_sealed(consumer, error);
     }
     if (status == MPQ_OK)
         consumer->compacted = 0;

@@ -22,6 +22,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
+#include "ack/order.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "ack/window.h"
@@ -57,6 +58,21 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     return STEP_CONTINUE;
 }
 
+/* Returns STEP_ITEM, unless the item has repeatedly ended a consumer and so goes after others. */
+static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
+                          struct mpq_error *error)
+{
+    const uint64_t key =
+        mpq_order_inherit(consumer, out->frame.header.seq, out->attempts, out->confirmed);
+    if (key == 0)
+        return STEP_ITEM;
+    struct mpq_entry *entry = mpq_ready_entry(consumer, out);
+    if (entry == NULL)
+        return stop(out, mpq_fail_memory(consumer, error));
+    mpq_heap_set(&consumer->ready, entry, key);
+    return STEP_CONTINUE;
+}
+
 /* Handles a frame that may have a due time. Returns STEP_ITEM if the item is due. Otherwise delays
  * the item and lets the scan continue with the next frame. */
 static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_result *out,
@@ -65,7 +81,7 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     const uint64_t deadline =
         mpq_delay_deadline(consumer, out->segment, out->offset, &out->frame.header);
     if (deadline == 0)
-        return STEP_ITEM;
+        return step_due(consumer, out, error);
     if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return stop(out, mpq_fail_memory(consumer, error));
     mpq_delay_begin(consumer, mpq_window_append(consumer, out, MPQ_ENTRY_READY), deadline);

@@ -433,6 +433,9 @@ void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
  * delays that earlier consumers set are ignored, deliveries have no lease, and isolation has no
  * time limit. Call this before the first reserve. */
 MPQ_CHECKED mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
+/* Declares that an error is ending the application. After the consumer is closed, its items in
+ * flight are then treated as if it had crashed. */
+void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
@@ -503,10 +506,16 @@ MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uin
  * under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         bool count_attempt, uint64_t ns, struct mpq_error *error);
-/* Nacks an item and delays it by the queue's backoff. This never waits for the disk, so it can be
- * called from a finalizer or for a whole batch. */
+/* Why a delivery ended without an ack. */
+enum mpq_nack_cause {
+    MPQ_CAUSE_NONE, /* Nothing failed, so the delivery does not count as an attempt. */
+    MPQ_CAUSE_ITEM, /* Processing this item failed. */
+    MPQ_CAUSE_UNKNOWN /* Processing failed, but another item in flight may be responsible. */
+};
+/* Nacks an item and, if it failed, delays it by the queue's backoff. This never waits for the disk,
+ * so it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                                   struct mpq_error *error);
+                                   enum mpq_nack_cause cause, struct mpq_error *error);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 /* Moves the item to the tail with its id and attempts, ignoring capacity and max_bytes. After

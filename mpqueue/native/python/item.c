@@ -43,11 +43,10 @@ static bool item_in_flight(const struct item_object *item)
 }
 
 /* Ends the delivery of an item that the application left in flight. */
-static bool item_abandon(struct item_object *item, bool count_attempt)
+static bool item_abandon(struct item_object *item, enum mpq_nack_cause cause)
 {
     return role_check(item->role, NULL) == MPQ_OK &&
-           (count_attempt ? mpq_abandon : mpq_unreserve)(item->role->consumer, item->seq,
-                                                         item->token, NULL) == MPQ_OK;
+           mpq_abandon(item->role->consumer, item->seq, item->token, cause, NULL) == MPQ_OK;
 }
 
 /* Returns an unsettled item to the queue when its Item is deallocated. If the item came from
@@ -67,7 +66,8 @@ static void item_dropped(struct item_object *item)
         Py_XDECREF(result);
     }
     PyErr_NormalizeException(&type, &value, &traceback);
-    if (item_abandon(item, item->started && !is_shutdown(value)) && !reported &&
+    const bool failed = item->started && !is_shutdown(value);
+    if (item_abandon(item, failed ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE) && !reported &&
         PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                          "%s: an item was dropped without ack or nack and will be delivered again; "
                          "use `with item:`, or call item.ack() or item.release()",
@@ -346,7 +346,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         if (failed)
             item_record_failure(self, kind, value);
         if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
-            (void)item_abandon(self, failed);
+            (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             PyErr_Clear(); /* propagate the block's exception instead */
         self->settled = 1;
@@ -355,7 +355,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
      * still running in another thread. The item must not be acked. */
     if (UNLIKELY(self->rejected)) {
-        (void)item_abandon(self, true);
+        (void)item_abandon(self, MPQ_CAUSE_ITEM);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;

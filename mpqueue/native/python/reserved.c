@@ -118,7 +118,12 @@ size_t reserved_end(struct reserved_object *self)
 
 /* ---- settling -------------------------------------------------------------------------------- */
 
-enum outcome { OUTCOME_ACK, OUTCOME_NACK, OUTCOME_RELEASE /* without counting an attempt */ };
+enum outcome {
+    OUTCOME_ACK = -1,
+    OUTCOME_NACK = MPQ_CAUSE_ITEM, /* The application nacked these items. */
+    OUTCOME_ABANDON = MPQ_CAUSE_UNKNOWN, /* The batch failed as a whole. */
+    OUTCOME_RELEASE = MPQ_CAUSE_NONE
+};
 /* Values of reserved_object.done. DONE means that the item was selected by an ack or nack call, and
  * ACKED means that an ack also succeeded. */
 enum { DONE = 1, ACKED = 3 };
@@ -144,9 +149,8 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
         for (uint32_t i = 0; i < settling->count; i++) {
             struct mpq_error one;
             const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
-            const mpq_status now = settling->outcome == OUTCOME_NACK
-                                       ? mpq_abandon(consumer, seq, token, &one)
-                                       : mpq_unreserve(consumer, seq, token, &one);
+            const mpq_status now =
+                mpq_abandon(consumer, seq, token, (enum mpq_nack_cause)settling->outcome, &one);
             if (now != MPQ_OK && status == MPQ_OK) {
                 status = now;
                 error = one;
@@ -325,7 +329,7 @@ static void reserved_dealloc(PyObject *object)
     struct reserved_object *self = (struct reserved_object *)object;
     const size_t dropped = count_in_flight(self, false);
     if (dropped) {
-        nack_remaining(self, OUTCOME_NACK);
+        nack_remaining(self, OUTCOME_ABANDON);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
@@ -389,7 +393,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                 (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
-        nack_remaining(self, failed ? OUTCOME_NACK : OUTCOME_RELEASE);
+        nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
     if (!self->settled &&
@@ -495,9 +499,8 @@ static PyMethodDef reserved_methods[] = {
      "nack($self, which=None, /)\n"
      "--\n\n"
      "Return items to the queue after a failed attempt.\n\n"
-     "Each item is delivered again after the queue's `backoff`. The delay is kept in memory\n"
-     "and can end early if the consumer closes. If the arguments are invalid, an enclosing\n"
-     "`with` block nacks the remaining items instead of acking them.\n\n"
+     "Each item is delivered again after the queue's `backoff`. If the arguments are invalid,\n"
+     "an enclosing `with` block nacks the remaining items instead of acking them.\n\n"
      "Args:\n"
      "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
      "        all items that have not been acked or nacked.\n\n"

@@ -103,9 +103,15 @@ void items_refund(struct handle *handle)
 {
     PyObject *error = PyErr_GetHandledException();
     const bool all = is_shutdown(error);
+    const bool failed = error && error != Py_None;
     Py_XDECREF(error);
     /* Do not mark the items as settled, so that a later ack raises ConsumerGone. */
-    for (struct item_object *item = handle->items; item; item = item->next)
-        if (!item->settled && (all || !item->started) && role_check(item->role, NULL) == MPQ_OK)
+    for (struct item_object *item = handle->items; item; item = item->next) {
+        if (item->settled || role_check(item->role, NULL) != MPQ_OK)
+            continue;
+        if (all || !item->started)
             (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
+        else if (failed)
+            mpq_consumer_set_failed(item->role->consumer);
+    }
 }

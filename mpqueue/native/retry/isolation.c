@@ -2,14 +2,14 @@
  *
  * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
  * an item that has reached max_attempts, but whose last attempt is unconfirmed for that reason (see
- * ack/attempts.c). A suspect gets one more attempt with no other item in flight, so only the item
- * that crashes the consumer again becomes a dead letter. If other items join a slow suspect and the
- * consumer crashes, the item remains a suspect, up to MPQ_ISOLATION_ATTEMPTS times.
+ * ack/attempts.c). A suspect is delivered again with no other item in flight, so only the item that
+ * crashes the consumer again becomes a dead letter. If other items join a slow suspect and the
+ * consumer crashes, the item remains a suspect. It gets at most MPQ_ISOLATION_ATTEMPTS attempts.
  *
  * I1. A suspect blocks other items for at most ISOLATION_NS, so neither a slow suspect nor an
  *     application that needs a second item causes a stall. The exception is an ordered consumer,
  *     for which no item may overtake another.
- * I2. Two suspects are never in flight together. */
+ * I2. No item that was in flight during a crash joins a suspect, however long the suspect takes. */
 #include "retry/isolation.h"
 
 #include "ack/timer.h"
@@ -31,6 +31,12 @@ bool mpq_isolation_blocks(struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(isolation->until_ns != 0) && consumer->in_flight != 0 &&
            (isolation->waiting || suspect_in_flight(consumer)) &&
            mpq_now(consumer) < isolation->until_ns;
+}
+
+bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    return MPQ_UNLIKELY(item->attempts != 0) && !item->confirmed && suspect_in_flight(consumer);
 }
 
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,

@@ -4,12 +4,17 @@
 
 #include "include/mpq.h"
 #include "ack/inflight.h"
+#include "ack/reread.h"
 
 /* Decides what to do with a suspect that is ready and next in line. Returns MPQ_OK if it should be
  * delivered now, MPQ_EMPTY if nothing should be delivered, MPQ_AGAIN if the suspect was delayed so
  * that other items can be delivered, or MPQ_MEMORY. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
+
+/* Returns true if the item must not join the suspect in flight, because it too was in flight during
+ * a crash. The caller passes such an item to mpq_isolate(). */
+bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for
  * the items in flight to finish. */

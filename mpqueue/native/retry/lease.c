@@ -9,6 +9,7 @@
 #include "ack/ack.h"
 #include "ack/cursor.h"
 #include "ack/failure.h"
+#include "ack/order.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "retry/nack.h"
@@ -36,9 +37,12 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
     while (mpq_heap_min(&consumer->leases) <= now) {
         struct mpq_entry *entry = mpq_heap_top(&consumer->leases);
         mpq_failure_add(consumer, entry->seq, reason, sizeof reason - 1);
-        const mpq_status status = mpq_entry_release(consumer, entry, true, 0, error);
+        const mpq_status status = mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
         if (status != MPQ_OK)
             return status;
+        const uint64_t key = mpq_order_retry(consumer, entry);
+        if (key != 0)
+            mpq_heap_set(&consumer->ready, entry, key);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
     }
     return mpq_heap_reserve(consumer->queue->io, &consumer->leases)

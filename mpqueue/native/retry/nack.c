@@ -10,15 +10,18 @@
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
+#include "ack/order.h"
 #include "ack/timer.h"
 
 #define BACKOFF UINT64_MAX /* a delay that stands for the queue's backoff */
 
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+                             enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (count_attempt && mpq_attempts_exhausted(consumer, entry->attempts))
+    const bool count_attempt = cause != MPQ_CAUSE_NONE;
+    const bool exhausted = count_attempt && mpq_attempts_exhausted(consumer, entry->attempts);
+    if (exhausted)
         delay_ns = 0;
     if (!mpq_heap_reserve(consumer->queue->io,
                           delay_ns != 0 ? &consumer->delays : &consumer->ready))
@@ -26,8 +29,12 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* A suspect remains one until it has had its attempt in isolation. */
-    entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
+    /* A suspect remains one until it has had its attempt in isolation. An item becomes a suspect if
+     * its last attempt failed for an unknown cause while other items were in flight. */
+    if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
+        entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
+    if (count_attempt)
+        mpq_order_note_failure(consumer, entry);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
      * skipped by then. */
     entry->token = 0;
@@ -45,12 +52,12 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
 }
 
 static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+                             enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
 {
     const bool counted = !entry->uncounted;
     if (delay_ns == BACKOFF)
         delay_ns = mpq_backoff(consumer->queue, entry->attempts + (uint32_t)!counted);
-    const mpq_status status = mpq_entry_release(consumer, entry, count_attempt, delay_ns, error);
+    const mpq_status status = mpq_entry_release(consumer, entry, cause, delay_ns, error);
     if (status == MPQ_OK && counted)
         mpq_counter_add(consumer->queue->control->nacked_items, 1);
     return status;
@@ -66,12 +73,12 @@ static void finish(struct mpq_consumer *consumer)
 }
 
 static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
+                       enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        status = nack_entry(consumer, entry, count_attempt, delay_ns, error);
+        status = nack_entry(consumer, entry, cause, delay_ns, error);
         finish(consumer);
     } else {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
@@ -83,26 +90,27 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                     struct mpq_error *error)
 {
-    return nack(consumer, seq, token, true, 0, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, error);
 }
 
 mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                          struct mpq_error *error)
 {
-    return nack(consumer, seq, token, false, 0, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, error);
 }
 
 mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       struct mpq_error *error)
+                       enum mpq_nack_cause cause, struct mpq_error *error)
 {
-    return nack(consumer, seq, token, true, BACKOFF, error);
+    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, error);
 }
 
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
 {
     const mpq_status status =
-        nack(consumer, seq, token, count_attempt, mpq_min64(delay_ns, BACKOFF - 1), error);
+        nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
+             mpq_min64(delay_ns, BACKOFF - 1), error);
     /* The nack has succeeded even if the sync fails. The item is then merely due early after a
      * power failure, and the next ack reports the error. */
     if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {
@@ -119,7 +127,7 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
          entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT &&
-            (status = nack_entry(consumer, entry, true, 0, error)) == MPQ_OK) {
+            (status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, 0, error)) == MPQ_OK) {
             ++*items;
             *bytes += entry->extent;
         }

@@ -5,9 +5,8 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Ends a delivery, and makes the item ready after `delay_ns`. If `count_attempt` is false, the
- * delivery does not count as an attempt. Returns MPQ_OK or MPQ_MEMORY. */
+/* Ends a delivery, and makes the item ready after `delay_ns`. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error);
+                             enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error);
 
 #endif

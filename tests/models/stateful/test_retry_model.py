@@ -284,7 +284,8 @@ class RetryMachine(RuleBasedStateMachine):
         if self.exact:
             assert set(names) <= set(self.states(READY))
             assert len(names) == min(number, len(self.states(READY)))
-        assert [item.seq for item in seen] == sorted(item.seq for item in seen)
+        in_order = [item.seq for item in seen if item.attempts < 2]  # Others may go last.
+        assert in_order == sorted(in_order)
 
     @rule()
     def flush(self) -> None:

@@ -84,9 +84,10 @@ static void take_one(void)
 {
     struct delivery got = {.id = ITEMS};
     const mpq_status status = try_take(&got);
-    /* No ready item is passed over, unless it may have moved to the tail. */
+    /* No ready item is passed over, unless it may have moved to the tail or has failed twice. */
     for (uint32_t id = 0; id < got.id; id++)
-        CHECK(!is_ready(&model[id]) || (status == MPQ_OK && model[id].due != 0));
+        CHECK(!is_ready(&model[id]) ||
+              (status == MPQ_OK && (model[id].due != 0 || model[id].delivery.attempts >= 2)));
     if (status != MPQ_OK) {
         CHECK_STATUS(status, MPQ_EMPTY, error);
         monotonic += put_count == ITEMS ? SECOND : 0;

@@ -1,27 +1,7 @@
 /* test_isolation.c - Test which items become dead letters after the consumer crashes. */
-#include <signal.h>
-#include <sys/wait.h>
-
 #include "timed.h"
 
 #define LIMIT (10 * SECOND)
-
-/* Lets another process reserve the items from `first` up to `end` and then die. */
-static void crash_with(uint32_t first, uint32_t end)
-{
-    int status;
-    detach();
-    const pid_t child = fork();
-    if (child == 0) {
-        attach();
-        for (uint32_t id = first; id < end; id++)
-            (void)take(id);
-        raise(SIGKILL);
-    }
-    CHECK(waitpid(child, &status, 0) == child && WIFSIGNALED(status) &&
-          WTERMSIG(status) == SIGKILL);
-    attach();
-}
 
 /* Leaves `suspects` suspects, followed by two items that were never delivered. */
 static void prepare(uint32_t suspects)
@@ -135,6 +115,39 @@ static void a_slow_suspect_that_was_not_alone_gets_three_more_attempts(void)
     end();
 }
 
+static void an_item_from_the_same_crash_never_joins_a_suspect(void)
+{
+    start(4, 2);
+    for (uint32_t id = 0; id < 3; id++)
+        PUT(id, 8, 0);
+    crash_with(0, 1);
+    crash_with(0, 2); /* Item 0 is now a suspect, and item 1 has an attempt left. */
+    const struct delivery slow = take(0);
+    monotonic += LIMIT;
+    ack(take(2));
+    CHECK_EMPTY();
+    ack(slow);
+    monotonic += SECOND;
+    ack(take(1));
+    end();
+}
+
+static void closing_the_consumer_does_not_show_which_item_failed(void)
+{
+    start(4, 1);
+    PUT(0, 8, 0);
+    PUT(1, 8, 0);
+    (void)take(0);
+    (void)take(1);
+    restart_consumer();
+    ack(take(0));
+    (void)take(1);
+    restart_consumer();
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
@@ -142,5 +155,7 @@ int main(void)
     RUN(a_suspect_withholds_other_items_for_a_limited_time);
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
     RUN(a_slow_suspect_that_was_not_alone_gets_three_more_attempts);
+    RUN(an_item_from_the_same_crash_never_joins_a_suspect);
+    RUN(closing_the_consumer_does_not_show_which_item_failed);
     return 0;
 }

@@ -54,6 +54,16 @@ static void expire_leases(uint64_t *expired)
         }
 }
 
+/* Expires the overdue leases in the model and in the queue, whose background thread may or may not
+ * have done so already. */
+static void expire_everywhere(struct mpq_consumer *consumer, uint64_t *expired)
+{
+    struct mpq_error error;
+    uint32_t found;
+    expire_leases(expired);
+    CHECK_STATUS(mpq_peek_many(consumer, NULL, 0, &found, &error), MPQ_OK, error);
+}
+
 static void test_leases_expire_exactly_when_due(void)
 {
     struct mpq_queue *queue = start(10 * SECOND);
@@ -86,7 +96,9 @@ static void test_leases_expire_exactly_when_due(void)
                 break;
             }
             CHECK_STATUS(status, MPQ_OK, error);
-            CHECK_EQ(item.seq, first);
+            for (; first != item.seq; first++) /* Only repeated failures may be passed over. */
+                CHECK(first < ITEMS && (model[first].state != READY || model[first].attempts >= 2));
+            CHECK(model[first].state == READY);
             CHECK_EQ(item.attempts, ++model[first].attempts);
             mpq_segment_release(item.segment);
             model[first].item = item;
@@ -123,6 +135,7 @@ static void test_leases_expire_exactly_when_due(void)
         case 5:
             if (random_below(&seed, 50) == 0) {
                 uint64_t items, bytes, in_flight = 0;
+                expire_everywhere(consumer, &expired);
                 for (uint32_t i = 1; i <= ITEMS; i++)
                     if (model[i].state == IN_FLIGHT) {
                         in_flight++;
@@ -133,6 +146,7 @@ static void test_leases_expire_exactly_when_due(void)
             }
         }
     }
+    expire_everywhere(consumer, &expired);
     struct mpq_stats stats;
     mpq_stats_get(queue, &stats);
     CHECK(expired > 1000 && late > 20 && done > 50);

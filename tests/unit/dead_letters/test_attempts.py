@@ -300,3 +300,50 @@ def test_dead_letter_queue_inherits_mode_codec_and_durability(spool: Path) -> No
             item.ack()
     assert not os.path.exists(f"/dev/shm/sem.mpq-{dead.uuid}")
     mpqueue.destroy(spool)
+
+
+BATCH_CONSUMERS = {
+    "with consumer": """
+with q.consumer() as c:
+    while batch := c.reserve_many(10, timeout=0):
+        [int(value) for value in [item.value for item in batch]]
+        c.ack_many(batch)
+""",
+    "dropped at exit": """
+c = q.consumer()
+while batch := c.reserve_many(10, timeout=0):
+    [int(value) for value in [item.value for item in batch]]
+    c.ack_many(batch)
+""",
+    "with batch": """
+c = q.consumer()
+while batch := c.reserve_buffer(10, timeout=0):
+    with batch:
+        [int(bytes(body)) for body in batch]
+""",
+}
+
+
+def run_consumer(spool: Path, loop: str) -> None:
+    script = f"import mpqueue, sys\nq = mpqueue.Queue(sys.argv[1])\n{loop}"
+    subprocess.run([sys.executable, "-P", "-c", script, spool], capture_output=True, timeout=60)
+
+
+@pytest.mark.parametrize("style", BATCH_CONSUMERS)
+def test_uncaught_exception_dead_letters_only_the_item_that_caused_it(
+    spool: Path, style: str
+) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as q:
+        q.put_many([b"1", b"poison", b"3"])
+        for _ in range(3):
+            run_consumer(spool, BATCH_CONSUMERS[style])
+        assert ([letter.body for letter in q.dead], len(q)) == ([b"poison"], 0)
+
+
+def test_item_that_keeps_ending_its_consumer_does_not_block_others(spool: Path) -> None:
+    loop = "with q.consumer() as c:\n for item in c.drain(): int(item.value); item.ack()"
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"poison", b"2", b"3"])
+        for _ in range(3):
+            run_consumer(spool, loop)
+        assert len(q) == 1

@@ -1,0 +1,136 @@
+/* test_order.c - Test that items that fail repeatedly do not starve the other items. */
+#include "timed.h"
+
+#define OTHERS 1000u /* the number of items that go first after a repeated failure */
+
+/* Fails the next item, which must be `id`, and waits until it is due again. */
+static void fail(uint32_t id)
+{
+    nack(take(id), SECOND);
+    monotonic += SECOND;
+}
+
+static uint32_t peek(uint32_t index)
+{
+    struct mpq_item items[4];
+    uint32_t found, id;
+    CHECK_STATUS(mpq_peek_many(consumer, items, index + 1, &found, &error), MPQ_OK, error);
+    CHECK_EQ(found, index + 1);
+    memcpy(&id, items[index].body, sizeof id);
+    for (uint32_t i = 0; i < found; i++)
+        mpq_segment_release(items[i].segment);
+    return id;
+}
+
+/* Reserves and nacks the next item of a pass. Returns its id, or UINT32_MAX at the end. */
+static uint32_t next_of(struct mpq_range *range)
+{
+    struct mpq_item item;
+    uint32_t id;
+    if (mpq_reserve_into(consumer, range, NULL, &item, &error) != MPQ_OK)
+        return UINT32_MAX;
+    memcpy(&id, item.body, sizeof id);
+    mpq_segment_release(item.segment);
+    range->first = range->next;
+    nack((struct delivery){.seq = item.seq, .token = item.token}, 0);
+    return id;
+}
+
+static void put_items(uint32_t count)
+{
+    start(64, 0);
+    for (uint32_t id = 0; id < count; id++)
+        PUT(id, 8, 0);
+}
+
+static void a_limited_number_of_items_go_before_a_repeated_failure(void)
+{
+    put_items(OTHERS + 2);
+    fail(0);
+    fail(0);
+    CHECK_EQ(peek(0), 1);
+    for (uint32_t id = 1; id <= OTHERS; id++)
+        ack(take(id));
+    CHECK_EQ(peek(0), 0);
+    ack(take(0));
+    ack(take(OTHERS + 1));
+    end();
+}
+
+static void repeated_failures_take_turns(void)
+{
+    put_items(3);
+    for (uint32_t id = 0; id < 3; id++) {
+        fail(id);
+        fail(id);
+    }
+    for (uint32_t turn = 0; turn < 9; turn++)
+        fail(turn % 3);
+    PUT(3, 8, 0);
+    ack(take(0)); /* The new item was not waiting when the last failure occurred. */
+    end();
+}
+
+static void an_item_that_keeps_crashing_the_consumer_goes_last(void)
+{
+    put_items(2 * OTHERS);
+    crash_with(0, 2);
+    crash_with(0, 2);
+    for (uint32_t id = 2; id < 2 * OTHERS; id++)
+        ack(take(id));
+    crash_with(0, 1);
+    CHECK_EQ(peek(0), 1); /* Item 1 has had fewer attempts. */
+    CHECK_EQ(peek(1), 0);
+    ack(take(1));
+    CHECK_EQ(take(0).attempts, 4);
+    end();
+}
+
+static void a_pass_delivers_every_ready_item_once(void)
+{
+    put_items(4);
+    crash_with(0, 1);
+    crash_with(0, 1);
+    fail(1);
+    fail(1);
+    struct mpq_range range = {0};
+    CHECK_STATUS(mpq_end_seq(consumer, &range.end, &error), MPQ_OK, error);
+    for (uint32_t id = 1; id <= 4; id++)
+        CHECK_EQ(next_of(&range), id % 4);
+    CHECK_EQ(next_of(&range), UINT32_MAX);
+    end();
+}
+
+static void a_queue_without_backoff_keeps_strict_order(void)
+{
+    put_items(2);
+    set_backoff(0);
+    for (int i = 0; i < 3; i++)
+        crash_with(0, 1);
+    for (int i = 0; i < 3; i++)
+        fail(0);
+    end();
+}
+
+/* There are more items than the ack window covers, so some of them are held. */
+static void an_ordered_consumer_keeps_strict_order(void)
+{
+    put_items(3 * WINDOW);
+    crash_with(0, 2 * WINDOW);
+    crash_with(0, 2 * WINDOW);
+    CHECK_STATUS(mpq_keep_order(consumer, &error), MPQ_OK, error);
+    for (uint32_t id = 0; id < 3 * WINDOW; id++)
+        ack(take(id));
+    end();
+}
+
+int main(void)
+{
+    RUN(a_limited_number_of_items_go_before_a_repeated_failure);
+    RUN(repeated_failures_take_turns);
+    RUN(an_item_that_keeps_crashing_the_consumer_goes_last);
+    RUN(a_pass_delivers_every_ready_item_once);
+    RUN(a_queue_without_backoff_keeps_strict_order);
+    RUN(an_ordered_consumer_keeps_strict_order);
+    return 0;
+}
