@@ -25,7 +25,7 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
-# For each asyncio task, its number of cancellations and the one that it has not recovered from.
+# For each asyncio task, how often it was canceled, and the cancellation still in effect, if any.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
 
 

@@ -105,7 +105,7 @@ def _call(result: TaskResult) -> None:
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
     try:
         value = result.task.call(*context, *result.args, **result.kwargs)
-        while inspect.isawaitable(value):  # A decorator hides that the task is asynchronous.
+        while inspect.isawaitable(value):  # A decorator can wrap an `async def` task.
             value = async_to_sync(_await)(value)
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
             raise TypeError("the task returned a generator, which was never run")

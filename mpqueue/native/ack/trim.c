@@ -125,6 +125,7 @@ static bool next_to_trim(struct mpq_consumer *consumer, struct mpq_held_segment 
 
 void mpq_trim(struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_PTHREAD_LOCKED(&consumer->cursor_mutex);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_held_segment segment = {0};
     struct mpq_error error;

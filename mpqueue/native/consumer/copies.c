@@ -20,7 +20,8 @@
 
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
-    /* Only puts share a due time. That of a retry depends on the moment of its nack. */
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    /* Only delayed puts can have equal due times, because each nack computes its own. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);
@@ -29,12 +30,14 @@ bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_sc
 
 bool mpq_copies_due(const struct mpq_consumer *consumer)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_io *io = consumer->queue->io;
     return mpq_copies_unread(consumer) && io->wall_ns(io) >= consumer->copies.first_due;
 }
 
 mpq_status mpq_copies_scan(struct mpq_consumer *consumer, struct mpq_error *error)
 {
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && mpq_copies_unread(consumer))
         status = mpq_scan_ahead(consumer, error);
@@ -151,7 +154,8 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* A power cut can undo the count of the first moves, but then their originals are held. */
+    /* Without any move there are no copies. A power cut can reset moved_items to 0, but the
+     * originals are then still held items, so check for those too. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

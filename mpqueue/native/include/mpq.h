@@ -381,7 +381,7 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
  * compaction made counts with the seq of its original. */
 struct mpq_range {
     uint64_t first, end;
-    uint64_t next; /* an output that accompanies an item: the `first` that continues after it */
+    uint64_t next; /* output: pass this as `first` to continue after the returned item */
     /* An output that accompanies MPQ_EMPTY. It is set if more items in the range will become ready
      * shortly, because a put is unfinished or an item is being retried in isolation. */
     bool incomplete;
