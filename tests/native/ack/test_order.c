@@ -101,6 +101,17 @@ static void a_pass_delivers_every_ready_item_once(void)
     end();
 }
 
+static void a_pass_delivers_an_item_that_crashed_the_consumer_only_once(void)
+{
+    put_items(1);
+    crash_with(0, 1);
+    crash_with(0, 1);
+    struct mpq_range range = {.end = 2};
+    CHECK_EQ(next_of(&range), 0);
+    CHECK_EQ(next_of(&range), UINT32_MAX);
+    end();
+}
+
 static void a_queue_without_backoff_keeps_strict_order(void)
 {
     put_items(2);
@@ -130,6 +141,7 @@ int main(void)
     RUN(repeated_failures_take_turns);
     RUN(an_item_that_keeps_crashing_the_consumer_goes_last);
     RUN(a_pass_delivers_every_ready_item_once);
+    RUN(a_pass_delivers_an_item_that_crashed_the_consumer_only_once);
     RUN(a_queue_without_backoff_keeps_strict_order);
     RUN(an_ordered_consumer_keeps_strict_order);
     return 0;
