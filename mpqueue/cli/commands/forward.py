@@ -48,6 +48,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--retry-timeout",
+        "--patience",  # The option's former name, which installed service units may still use.
         type=arguments.duration,
         metavar="TIME",
         help="how long to retry an unavailable sink (default: forever, unless the first "
