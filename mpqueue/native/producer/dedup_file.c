@@ -113,6 +113,45 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
     return status;
 }
 
+/* Writes every slot at offset `base` of `fd` and syncs the file. The keys numbered [1, end) fill
+ * the slots with the same numbers, and the other slots become zeros. */
+static int write_all_slots(struct mpq_queue *queue, int fd, uint64_t base, uint64_t end)
+{
+    const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
+    for (uint64_t slot = 0; slot < slots; slot += MPQ_DEDUP_CHUNK) {
+        struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK] = {0};
+        const uint64_t count = mpq_min64(slots - slot, MPQ_DEDUP_CHUNK), size = sizeof *chunk;
+        for (uint64_t i = slot == 0; i < count && slot + i < end; i++)
+            build_record(queue, slot + i, &chunk[i]);
+        if (mpq_io_write(queue->io, fd, chunk, count * size, base + slot * size) != 0)
+            return -1;
+    }
+    return queue->io->datasync(queue->io, fd);
+}
+
+bool mpq_dedup_file_is_complete(struct mpq_queue *queue)
+{
+    struct stat now;
+    if (queue->io->stat(queue->io, mpq_dir_fd(queue), "keys", &now) != 0)
+        return errno != ENOENT;
+    return (uint64_t)now.st_size == file_bytes(queue);
+}
+
+mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int journal_fd, uint64_t end,
+                                    struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
+    mpq_status status = MPQ_OK;
+    if (fd < 0 || write_all_slots(queue, journal_fd, MPQ_DEDUP_JOURNAL, end) != 0 ||
+        write_all_slots(queue, fd, 0, end) != 0)
+        status =
+            mpq_fail_errno(error, "%s: cannot write the deduplication file `keys`", queue->path);
+    if (fd >= 0)
+        io->close(io, fd);
+    return status;
+}
+
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
 {
     mpq_io *io = queue->io;

@@ -23,4 +23,17 @@ uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint
 mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
                                 struct mpq_error *error);
 
+/* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a
+ * file. */
+bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
+
+/* The offset of the journal in a control file whose header was erased. The journal has the format
+ * of the `keys` file, and fits because the deduplication table is larger than that file. */
+#define MPQ_DEDUP_JOURNAL MPQ_CONTROL_MEMBERS
+
+/* Replaces the contents of the file with the keys numbered [1, end), without allocating disk space.
+ * The keys are first made durable in the journal, because a crash can lose some in the file. */
+mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int journal_fd, uint64_t end,
+                                    struct mpq_error *error);
+
 #endif

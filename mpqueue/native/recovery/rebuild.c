@@ -3,7 +3,7 @@
  * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
  * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
  * no room for a second control file, the rebuild is repeated in memory and the result overwrites
- * the previous control file.
+ * the previous control file, so that a rebuild of a complete queue needs no free space.
  *
  * A rebuild also upgrades a queue of format 1, whose segments are valid as they are. The upgrade
  * takes effect when meta is written. A cursor slot of either format can be read before and after
@@ -82,12 +82,6 @@ static void restore_window(struct mpq_rebuild_state *r)
         mpq_store(word->value, value);
         mpq_store(word->complement, ~value);
     }
-    const struct mpq_cursor_attempt *attempts = /* present only in format 1 */
-        (const void *)(r->slots[0] + MPQ_CURSOR_HEADER + head->window / 8);
-    for (uint32_t i = 0; i < head->attempts_count; i++)
-        mpq_store(queue->attempts[mpq_window_index(queue, attempts[i].seq)],
-                  MPQ_ATTEMPTS_TAG(attempts[i].seq) | MPQ_ATTEMPTS_CONFIRMED |
-                      mpq_min64(attempts[i].attempts, 0xFFFF));
 }
 
 /* ---- running the rebuild */
@@ -104,6 +98,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
                               struct mpq_error *error)
 {
     mpq_status status = load_cursor(r, error);
+    if (status == MPQ_OK)
+        status = mpq_rebuild_load_format_1(r, boot_id, error);
     if (status == MPQ_OK && !r->options->dry_run)
         status = mpq_quarantine_abandoned(r->queue, meta, found, error);
     if (status == MPQ_OK) {
@@ -221,14 +217,8 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
                        struct mpq_error *error)
 {
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
-    const uint64_t epoch = meta->epoch;
     mpq_status status = attempt_rebuild(queue, meta, boot_id, options, false, report, error);
-    /* If the epoch changed, the attempt reached the commit, so the new control file did fit on the
-     * disk. The write that ran out of space may then have been that of the deduplication file
-     * `keys`, and a rebuild in memory leaves more space for that file. */
-    const bool keys_failed = meta->epoch != epoch && queue->initial_options.key_window != 0;
-    if (status != MPQ_NO_SPACE ||
-        !(keys_failed || options->dry_run || mpq_control_can_overwrite(queue, boot_id)))
+    if (status != MPQ_NO_SPACE)
         return status;
     /* The failed attempt may have changed the files, but only as a crash would have. Read the meta
      * file again and repeat the whole rebuild. */

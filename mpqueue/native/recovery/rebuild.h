@@ -42,6 +42,8 @@ struct mpq_rebuild_state {
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
     bool upgraded; /* The queue had an older format, so this is not a recovery either. */
+    bool has_old_attempts; /* The attempts table contains counts from format 1. */
+    bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
     struct mpq_loss_bounds bounds; /* from the previous control file */
     uint64_t batch[MPQ_BATCH_MAX]; /* offsets of the frames of a partly scanned batch */
     bool batch_ready[MPQ_BATCH_MAX]; /* whether each frame in `batch` had been published */
@@ -78,7 +80,12 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* Stores the attempts that a cursor slot of format 1 lists in durable marks. */
+/* If the newest cursor slot has format 1, brings that slot up to date in memory and loads the
+ * attempts into the attempts table. */
+mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *boot_id,
+                                     struct mpq_error *error);
+
+/* Stores the attempts of format 1 in durable marks. */
 mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 

@@ -8,6 +8,7 @@
 #include <string.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
@@ -240,13 +241,47 @@ static void fill_ring(struct mpq_rebuild_state *r, const struct mpq_generations 
     }
 }
 
+static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
+{
+    struct stat now;
+    return queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 && now.st_nlink == 1
+               ? (uint64_t)now.st_blocks * 512
+               : 0;
+}
+
+/* Fails unless a new control file fits on the disk once the previous one and the segments without
+ * items have been deleted. The check keeps an open that cannot succeed from starting an epoch. */
+static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                              struct mpq_error *error)
+{
+    struct mpq_queue *queue = r->queue;
+    uint64_t space = mpq_min64(mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)), INT64_MAX) +
+                     disk_usage(queue, "control");
+    for (uint32_t i = 0; i < found->count; i++) {
+        const uint64_t generation = found->list[i];
+        char name[MPQ_NAME_MAX];
+        mpq_segment_name(generation, name);
+        if ((generation < MPQ_POSITION_GEN(r->window_position) || generation > r->last) &&
+            !mpq_generations_contain(&r->held, generation))
+            space += disk_usage(queue, name);
+    }
+    if (space >= queue->control_bytes)
+        return MPQ_OK;
+    errno = ENOSPC;
+    return mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)", queue->path,
+                          (unsigned long long)queue->control_bytes);
+}
+
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
     struct mpq_tail_snapshot tail = compute_tail(r, meta, found);
-    mpq_status status = sync_segments(r, found, error);
+    const bool needs_space = queue->control_buffer != NULL && !mpq_control_can_overwrite(queue);
+    mpq_status status = needs_space ? check_space(r, found, error) : MPQ_OK;
+    if (status == MPQ_OK)
+        status = sync_segments(r, found, error);
     if (status != MPQ_OK)
         return status;
     const uint64_t window_generation = MPQ_POSITION_GEN(r->window_position);
@@ -301,7 +336,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     fill_control(r, meta, &tail, oldest);
     remove_unused_segments(r, found, window_generation);
     fill_ring(r, found, oldest, r->last);
-    mpq_sweep_segments(queue, found, &r->held, oldest);
+    if (!r->keys_unsaved)
+        mpq_sweep_segments(queue, found, &r->held, oldest,
+                           needs_space ? 0 : meta->options.keep_segments);
     /* Puts are durable only if the queue directory's entry in its parent is on disk. The process
      * that created the directory may have died before syncing the parent. */
     status = mpq_sync_parent(queue, error);

@@ -3,13 +3,16 @@
  *
  * I1. A key from the file is used only if its item is below the window start.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
- * I3. The table receives the newest key_window keys, in sequence order. */
+ * I3. The table receives the newest key_window keys, in sequence order.
+ * I4. While `keys` is overwritten in place, its new contents are durable in the journal. A repeated
+ *     rebuild finds the same keys, so it writes the same journal. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/error.h"
+#include "shm/control.h"
 #include "shm/handle.h"
 #include "log/frame.h"
 #include "producer/dedup.h"
@@ -60,12 +63,44 @@ static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
     key_list->list[key_list->count++] = *key_entry;
 }
 
+/* Adds the keys that are stored at offset `base` of `fd`, and adds the number of invalid or missing
+ * records to *corrupt. Returns -1 on failure. */
+static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, int fd,
+                        uint64_t base, uint64_t *corrupt)
+{
+    struct mpq_queue *queue = r->queue;
+    mpq_io *io = queue->io;
+    struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
+    struct stat now;
+    if (io->fstat(io, fd, &now) != 0)
+        return -1;
+    const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
+    const uint64_t stored_slots =
+        mpq_min64((mpq_max64((uint64_t)now.st_size, base) - base) / sizeof *chunk, slots);
+    *corrupt += stored_slots != slots;
+    for (uint64_t slot = 0; slot < stored_slots; slot += MPQ_DEDUP_CHUNK) {
+        const uint64_t count = mpq_min64(MPQ_DEDUP_CHUNK, stored_slots - slot);
+        if (mpq_io_read(io, fd, chunk, count * sizeof *chunk, base + slot * sizeof *chunk) != 0)
+            return -1;
+        for (uint64_t i = 0; i < count; i++) {
+            static const struct mpq_dedup_record none;
+            if (memcmp(&chunk[i], &none, sizeof none) == 0)
+                continue;
+            if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
+                ++*corrupt;
+            else if (chunk[i].seq < r->window_start)
+                add_key(r, key_list,
+                        &(struct key_entry){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
+        }
+    }
+    return 0;
+}
+
 static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_list,
                             const struct mpq_generations *found, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
-    const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     if (fd < 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
@@ -75,33 +110,27 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
         key_list->corrupt += found->count != 0;
         return MPQ_OK;
     }
-    struct stat now;
     mpq_status status = MPQ_OK;
-    if (io->fstat(io, fd, &now) != 0)
+    if (read_records(r, key_list, fd, 0, &key_list->corrupt) != 0)
         status =
-            mpq_fail_errno(error, "%s: cannot stat the deduplication file `keys`", queue->path);
-    const uint64_t stored_slots =
-        status == MPQ_OK ? mpq_min64((uint64_t)now.st_size / sizeof(struct mpq_dedup_record), slots)
-                         : 0;
-    key_list->corrupt += status == MPQ_OK && stored_slots != slots;
-    struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
-    for (uint64_t slot = 0; slot < stored_slots && status == MPQ_OK; slot += MPQ_DEDUP_CHUNK) {
-        const uint64_t count = mpq_min64(MPQ_DEDUP_CHUNK, stored_slots - slot);
-        if (mpq_io_read(io, fd, chunk, count * sizeof *chunk, slot * sizeof *chunk) != 0)
-            status =
-                mpq_fail_errno(error, "%s: cannot read the deduplication file `keys`", queue->path);
-        for (uint64_t i = 0; i < count && status == MPQ_OK; i++) {
-            static const struct mpq_dedup_record none;
-            if (memcmp(&chunk[i], &none, sizeof none) == 0)
-                continue;
-            if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
-                key_list->corrupt++;
-            else if (chunk[i].seq < r->window_start)
-                add_key(r, key_list,
-                        &(struct key_entry){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
-        }
-    }
+            mpq_fail_errno(error, "%s: cannot read the deduplication file `keys`", queue->path);
     io->close(io, fd);
+    return status;
+}
+
+/* Adds the keys in the journal that an interrupted rebuild may have left in the control file. */
+static mpq_status read_journal(struct mpq_rebuild_state *r, struct key_list *key_list,
+                               struct mpq_error *error)
+{
+    struct mpq_control head;
+    uint64_t bytes, other_data = 0;
+    int fd;
+    mpq_status status = mpq_control_open(r->queue, &head, &bytes, &fd, error);
+    if (fd < 0)
+        return status;
+    if (head.magic == 0 && read_records(r, key_list, fd, MPQ_DEDUP_JOURNAL, &other_data) != 0)
+        status = mpq_fail_errno(error, "%s: cannot read the control file", r->queue->path);
+    r->queue->io->close(r->queue->io, fd);
     return status;
 }
 
@@ -144,6 +173,8 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
 {
     const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->window_position));
     mpq_status status = read_file(r, key_list, found, error);
+    if (status == MPQ_OK)
+        status = read_journal(r, key_list, error);
     for (uint32_t i = 0; i < found->count && found->list[i] <= last && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)
@@ -152,6 +183,25 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
         mpq_segment_release(segment);
     }
     trim(key_list, r->queue->initial_options.key_window);
+    return status;
+}
+
+/* Writes the keys numbered [1, end) to the `keys` file. */
+static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
+    mpq_status status = mpq_dedup_write_file(queue, 1, end, error);
+    if (status == MPQ_OK && io->sync(io, mpq_dir_fd(queue)) != 0)
+        return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
+    if (status != MPQ_NO_SPACE || queue->control_buffer == NULL ||
+        !mpq_dedup_file_is_complete(queue))
+        return status;
+    int fd;
+    const mpq_status erased = mpq_control_erase(queue, &fd, error);
+    if (fd < 0)
+        return status;
+    status = erased != MPQ_OK ? erased : mpq_dedup_overwrite_file(queue, fd, end, error);
+    io->close(io, fd);
     return status;
 }
 
@@ -171,15 +221,12 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
         return status;
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
-    status = mpq_dedup_write_file(queue, 1, end, error);
-    /* If the disk is full, delete the obsolete control file, which is larger than `keys`, and try
-     * again. Replacing `keys` frees the old version of that file, which leaves room for the new
-     * control file. */
-    if (status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
-        queue->io->unlink(queue->io, mpq_dir_fd(queue), "control") == 0)
-        status = mpq_dedup_write_file(queue, 1, end, error);
-    if (status == MPQ_OK && queue->io->sync(queue->io, mpq_dir_fd(queue)) != 0)
-        status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
+    status = save_keys(queue, end, error);
+    /* If there is no space to replace a lost file, leave that to mpq_dedup_save(). */
+    r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
+                      !mpq_dedup_file_is_complete(queue);
+    if (r->keys_unsaved)
+        return MPQ_OK;
     mpq_store(queue->dedup->saved, end - 1);
     return status;
 }

@@ -352,7 +352,7 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     /* Keep the old segments if their deduplication keys cannot be saved. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
-        mpq_sweep_segments(queue, found, &held, oldest);
+        mpq_sweep_segments(queue, found, &held, oldest, meta->options.keep_segments);
     queue->io->free(queue->io, held.list);
     return mpq_visible_is_durable(queue) ? rewrite_unsynced(queue, error) : MPQ_OK;
 }

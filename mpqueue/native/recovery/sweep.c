@@ -8,9 +8,8 @@
 #include "log/segment_check.h"
 
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
-                        const struct mpq_generations *held, uint64_t oldest)
+                        const struct mpq_generations *held, uint64_t oldest, uint32_t keep)
 {
-    uint32_t keep = mpq_load(queue->control->keep_segments);
     for (uint32_t i = found->count; i-- > 0;) {
         const uint64_t generation = found->list[i];
         if (generation >= oldest || mpq_generations_contain(held, generation))

@@ -4,10 +4,10 @@
 
 #include "log/generations.h"
 
-/* Removes the segment files below `oldest`, except for those in `held` and for up to keep_segments
+/* Removes the segment files below `oldest`, except for those in `held` and for up to `keep`
  * that are kept for reuse. */
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
-                        const struct mpq_generations *held, uint64_t oldest);
+                        const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
 /* Sets control->held_segments for the segments in `held` that are below `oldest`. */
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,

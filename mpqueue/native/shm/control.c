@@ -164,44 +164,48 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 }
 
 /* Opens the existing control file if it can be overwritten without allocating disk space, and
- * otherwise returns -1. Only a file from an earlier boot qualifies. A file from the current boot
- * may still be mapped by a forked child that has not joined the queue yet. */
-static int open_for_overwrite(struct mpq_queue *queue, const char *boot_id)
+ * otherwise returns -1. */
+static int open_for_overwrite(struct mpq_queue *queue)
 {
-    struct mpq_control head;
+    mpq_io *io = queue->io;
+    const uint64_t bytes = mpq_control_bytes(&queue->initial_options);
+    const int fd = io->open(io, mpq_dir_fd(queue), "control", O_RDWR, 0);
     struct stat now;
-    uint64_t bytes;
-    int fd;
-    if (mpq_control_open(queue, &head, &bytes, &fd, NULL) != MPQ_OK || fd < 0)
-        return -1;
-    if (strncmp(head.boot_id, boot_id, sizeof head.boot_id) != 0 &&
-        bytes == mpq_control_bytes(&queue->initial_options) &&
-        queue->io->fstat(queue->io, fd, &now) == 0 && now.st_nlink == 1 &&
-        (uint64_t)now.st_blocks * 512 >= bytes)
+    if (fd < 0 || (io->fstat(io, fd, &now) == 0 && now.st_nlink == 1 &&
+                   (uint64_t)now.st_size >= bytes && now.st_blocks * 512 >= now.st_size))
         return fd;
-    queue->io->close(queue->io, fd);
+    io->close(io, fd);
     return -1;
 }
 
-bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id)
+bool mpq_control_can_overwrite(struct mpq_queue *queue)
 {
-    const int fd = open_for_overwrite(queue, boot_id);
+    const int fd = open_for_overwrite(queue);
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     return fd >= 0;
 }
 
-/* Writes a control block that was built in memory to `fd`, then frees the block and maps the file
- * instead. The header is erased first and written last, so a crash cannot leave a valid header in
- * front of incomplete contents. */
-static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
+mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error *error)
 {
+    MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     static const uint8_t zeros[MPQ_CONTROL_MEMBERS];
     mpq_io *io = queue->io;
+    if ((*fd = open_for_overwrite(queue)) < 0 ||
+        (mpq_io_write(io, *fd, zeros, sizeof zeros, 0) == 0 && io->datasync(io, *fd) == 0))
+        return MPQ_OK;
+    return mpq_fail_errno(error, "%s: cannot write the control file", queue->path);
+}
+
+/* Writes a control block that was built in memory to `fd`, then frees the block and maps the file
+ * instead. The file has no header yet. The header is written last, so that a killed process cannot
+ * leave a valid header in front of incomplete contents. */
+static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
+{
+    mpq_io *io = queue->io;
     const uint8_t *base = (const uint8_t *)queue->control;
-    const uint64_t header = sizeof zeros, bytes = queue->control_bytes;
-    if (mpq_io_write(io, fd, zeros, header, 0) != 0 || io->datasync(io, fd) != 0 ||
-        mpq_io_write(io, fd, base + header, bytes - header, header) != 0 ||
+    const uint64_t header = MPQ_CONTROL_MEMBERS, bytes = queue->control_bytes;
+    if (mpq_io_write(io, fd, base + header, bytes - header, header) != 0 ||
         mpq_io_write(io, fd, base, header, 0) != 0)
         return mpq_fail_errno(error, "%s: cannot write the control file", queue->path);
     mpq_control_unmap(queue);
@@ -213,10 +217,13 @@ mpq_status mpq_control_install(struct mpq_queue *queue, struct mpq_error *error)
     MPQ_ASSERT_FILE_LOCKED(queue, MPQ_LOCKED_EXCLUSIVE);
     mpq_io *io = queue->io;
     if (queue->control_buffer != NULL) {
-        int fd = open_for_overwrite(queue, queue->control->boot_id);
+        int fd;
+        mpq_status status = mpq_control_erase(queue, &fd, error);
         const bool in_place = fd >= 0;
-        mpq_status status =
-            in_place ? MPQ_OK : create_temporary(queue, queue->control_bytes, &fd, error);
+        if (!in_place) { /* Free the space of a truncated or sparse control file. */
+            (void)io->unlink(io, mpq_dir_fd(queue), "control");
+            status = create_temporary(queue, queue->control_bytes, &fd, error);
+        }
         if (status == MPQ_OK)
             status = write_buffer(queue, fd, error);
         if (fd >= 0)
@@ -366,8 +373,20 @@ mpq_status mpq_check_control(struct mpq_queue *queue, struct mpq_error *error)
     return status;
 }
 
+mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *error)
+{
+    return mpq_fail(error, MPQ_REMOVED,
+                    "%s: the queue was rebuilt after this process inherited the handle through "
+                    "fork(); nothing was changed. Close the handle and open it again",
+                    queue->path);
+}
+
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
+    /* A forked child holds no lock until it joins, so a rebuild on a full disk may have overwritten
+     * the file that it has mapped. The child must not write to that file. */
+    if (queue->incarnation != 0 && mpq_forked(queue))
+        return mpq_fail_rebuilt(queue, error);
     /* Make all puts fail until every process has closed the queue and the next open has rebuilt the
      * control file. */
     mpq_store(queue->control->fault, 1);

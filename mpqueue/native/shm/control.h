@@ -37,7 +37,12 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
 
 /* Returns true if the existing control file can be overwritten in place. A control block that is
  * built in memory can then be installed even if the disk is full. */
-bool mpq_control_can_overwrite(struct mpq_queue *queue, const char *boot_id);
+bool mpq_control_can_overwrite(struct mpq_queue *queue);
+
+/* Opens the previous control file and durably erases its header, so that the rest of the file can
+ * be overwritten. Meta must already have the new epoch. Sets *fd to -1 if the file cannot be
+ * overwritten in place, which is not an error. Otherwise the caller closes *fd, even on failure. */
+mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
 /* Makes the new control block the queue's control file. This can change queue->control. Meta must
  * already have the new epoch, which makes the previous control file obsolete. */
@@ -59,6 +64,7 @@ bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_s
 
 /* Fails if the control file was truncated or its identity has changed since it was mapped. */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
+mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */

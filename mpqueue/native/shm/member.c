@@ -246,12 +246,9 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
     const int rc = queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now);
     if (rc != 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot stat the control file", queue->path);
-    if (rc == 0 && now.st_ino == queue->control_inode)
-        return MPQ_OK;
-    return mpq_fail(error, MPQ_REMOVED,
-                    "%s: the queue was rebuilt after this process inherited the handle through "
-                    "fork(); nothing was changed. Close the handle and open it again",
-                    queue->path);
+    if (rc != 0 || now.st_ino != queue->control_inode)
+        return mpq_fail_rebuilt(queue, error);
+    return mpq_check_control_identity(queue, error); /* On a full disk, the inode is reused. */
 }
 
 /* Counts this thread's calls in progress, per queue. Only the forking thread survives a fork, so a

@@ -186,12 +186,9 @@ static int shadow_unlink(mpq_io *io, int dirfd, const char *name)
 static int shadow_allocate(mpq_io *io, int fd, uint64_t bytes)
 {
     struct shadow *s = self(io);
-    char control[300];
     struct stat now;
     step(s);
-    snprintf(control, sizeof control, "%s/control", s->root);
-    if (s->full && access(control, F_OK) == 0 && fstat(fd, &now) == 0 &&
-        (uint64_t)now.st_size < bytes) {
+    if (s->full && fstat(fd, &now) == 0 && (uint64_t)now.st_size < bytes) {
         errno = ENOSPC;
         return -1;
     }

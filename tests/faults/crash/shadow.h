@@ -85,7 +85,7 @@ struct shadow {
     uint64_t descriptions;
     char root[256];
     struct block *blocks; /* the core's outstanding allocations */
-    int full; /* no file can grow until the file `control` is deleted */
+    int full; /* If set, no file can grow. */
     bool low; /* statfs reports that the disk has no free space */
     uint64_t max_file; /* If nonzero, allocating a larger file fails. */
     uint64_t limited_files; /* files that were allocated while max_file was set */
