@@ -145,7 +145,7 @@ def test_keys_survive_an_interrupted_overwrite(path: Path) -> None:
     os.truncate(path / "keys", 4096)
     os.truncate(path / "keys", size)  # The overwrite will fail when it reaches this hole.
     fill(path)
-    with pytest.raises(mpqueue.NoSpace, match="keys"):
+    with pytest.raises(mpqueue.NoSpace, match="cannot write the deduplication file"):
         mpqueue.repair(path)
     overwrite(path / "keys", 0, bytes(4096))  # A crash can lose any key that changes its slot.
     (path.parent / "filler").unlink()
