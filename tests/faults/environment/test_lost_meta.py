@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.reader import verify
 
 
 def _keep_only_segments(meta: Path) -> None:
@@ -82,4 +83,4 @@ def test_dead_letters_without_meta_are_not_silently_absent(spool: Path) -> None:
         for read in (len, list, lambda _: mpqueue.backup(spool, backup)):
             with pytest.raises(mpqueue.MpqueueError, match="mpqueue repair"):
                 read(queue.dead)
-    assert [finding.file for finding in mpqueue.verify(spool).findings] == ["dead/meta"]
+    assert [finding.file for finding in verify(spool).findings] == ["dead/meta"]

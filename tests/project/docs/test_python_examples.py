@@ -32,7 +32,8 @@ seen = []
 
 AROUND = {
     "README-2": (
-        EXAMPLES["README-1"] + "    q.seal()\nseen = []\nprint = seen.append",
+        EXAMPLES["README-1"]
+        + "    q.seal()\nseen = []\nprint = lambda value, flush: seen.append(value)",
         "assert (seen, q.stats().depth) == ([{'resize': 'photo.jpg'}], 0)",
     ),
     "asyncio-2": (
