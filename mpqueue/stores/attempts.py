@@ -1,4 +1,8 @@
-"""The delivery attempts of the items in a StoreQueue. They are stored only with max_attempts."""
+"""The delivery attempts of the items in a StoreQueue. They are stored only with max_attempts.
+
+An item's last attempt is stored as unconfirmed while other items are in flight, because any of them
+could crash the process. An item that has such an attempt when the queue is opened is a suspect.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,8 @@ from mpqueue._model import extension, layout
 from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of
 
+_UNCONFIRMED = 1 << 31  # A flag in the stored count.
+
 
 def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
     """Return the number of earlier deliveries of an item."""
@@ -19,16 +25,29 @@ def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
     if count is None and queue.max_attempts is not None:
         value = queue.store.get(key_of(ATTEMPTS, seq))
         count = None if value is None else int.from_bytes(value, "little")
+        if count is not None and count & _UNCONFIRMED:
+            count = queue._suspects[seq] = count ^ _UNCONFIRMED
     if count is None and entry.extension and queue._prefix == ITEMS:
         count = extension.integer(extension.unpack(entry.extension), layout.EXT_ATTEMPTS)
     return count or 0
 
 
-def writes(queue: stores.StoreQueue[Any], counts: Iterable[tuple[int, int]]) -> list[Op]:
+def is_suspect(queue: stores.StoreQueue[Any], seq: int, count: int) -> bool:
+    """Return whether an item with `count` attempts still has to be retried in isolation."""
+    return queue._suspects.get(seq) == count
+
+
+def writes(
+    queue: stores.StoreQueue[Any], counts: Iterable[tuple[int, int]], confirmed: bool = True
+) -> list[Op]:
     """Return the operations that store the given pairs of a seq and its attempts."""
     if queue.max_attempts is None:
         return []
-    return [(key_of(ATTEMPTS, seq), count.to_bytes(4, "little")) for seq, count in counts]
+    ops: list[Op] = []
+    for seq, count in counts:
+        flag = _UNCONFIRMED if not confirmed or is_suspect(queue, seq, count) else 0
+        ops.append((key_of(ATTEMPTS, seq), (count | flag).to_bytes(4, "little")))
+    return ops
 
 
 def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:

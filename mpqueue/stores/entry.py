@@ -111,10 +111,13 @@ def pack_delay(delay: float | None) -> bytes:
     return extension.pack({layout.EXT_NOT_BEFORE: due.to_bytes(8, "little")})
 
 
-def delay_of(entry: Entry) -> float:
-    """Return the seconds until the item is due. The result is zero or negative if it is ready."""
-    due = extension.unpack(entry.extension).get(layout.EXT_NOT_BEFORE)
-    return 0.0 if due is None else (int.from_bytes(due, "little") - time.time_ns()) / 1e9
+def due_of(value: bytes) -> int:
+    """Return the due time in a store value as Unix time in nanoseconds, or 0 if it has none."""
+    length = _HEAD.unpack_from(value)[2]
+    if not length:
+        return 0
+    metadata = extension.unpack(value[_HEAD.size : _HEAD.size + length])
+    return int.from_bytes(metadata.get(layout.EXT_NOT_BEFORE, b""), "little")
 
 
 def delayed(entry: Entry, delay: float) -> Entry:

@@ -16,12 +16,19 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
-from mpqueue.stores.base import Op, prepare_directory
+from mpqueue.stores.base import Op, errno_of, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+from mpqueue.stores.reserve import Reserve, disk_full
 from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
+_RESERVE = 4 << 20
 _PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
+
+
+def _used(stat: dict[str, int]) -> int:
+    """Return the size in bytes of the pages that hold data."""
+    return stat["psize"] * sum(stat[kind] for kind in _PAGE_KINDS)
 
 
 class LmdbStore:
@@ -47,8 +54,12 @@ class LmdbStore:
         prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
+        self._reserve = Reserve(os.path.join(self.path, "mpqueue-reserve"), _RESERVE)
         self._database = Database(
-            self.path, os.path.join(self.path, "in-use"), lambda handles: handles.append(open_env())
+            self.path,
+            os.path.join(self.path, "in-use"),
+            lambda handles: handles.append(open_env()),
+            self._reserve,
         )
 
     @property
@@ -56,18 +67,48 @@ class LmdbStore:
         return self._database.handles()[0]
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            Closed: The store is closed.
+        """
         with self._env.begin() as transaction:
             value: bytes | None = transaction.get(key)
             return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
+        """Find the lowest key that is greater than or equal to `key`, in byte order.
+
+        Args:
+            key: The lower bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             return cursor.item() if cursor.set_range(key) else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
+        """Find the highest key that is less than or equal to `key`, in byte order.
+
+        Args:
+            key: The upper bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         with self._env.begin() as transaction, transaction.cursor() as cursor:
             found = cursor.set_range(key)
             if not found or cursor.key() != key:
@@ -82,10 +123,20 @@ class LmdbStore:
             durable: Ignored, because every commit is durable.
 
         Raises:
-            NoSpace: The store has reached `map_size`. Nothing was written.
+            NoSpace: The store has reached `map_size`, or the disk is full. Nothing was written.
             lmdb.Error: The commit failed for another reason.
         """
         self._database.check_present()
+        self._reserve.commit(self, ops, partial(self._write, ops), self._reusable)
+
+    def _reusable(self) -> int:
+        stat = self._env.stat()
+        return int(stat["psize"] * self._env.info()["last_pgno"]) - _used(stat)
+
+    def _is_full(self) -> bool:
+        return _used(self._env.stat()) >= self._size or self._reserve.is_full(self._reusable)
+
+    def _write(self, ops: Sequence[Op]) -> None:
         try:
             with self._env.begin(write=True) as transaction:
                 written = removed = 0
@@ -97,13 +148,17 @@ class LmdbStore:
                     if key.startswith((ITEMS, DEAD_LETTERS)):
                         written += value is not None
                         removed += existed
-                if written:
-                    stat = transaction.stat()
-                    used = stat["psize"] * sum(stat[kind] for kind in _PAGE_KINDS)
-                    if used > self._size * (1 if written > removed else 2):
-                        raise self._full()
+                limit = self._size * (1 if written > removed else 2)
+                if written and _used(transaction.stat()) > limit:
+                    raise self._full()
         except self._lmdb.MapFullError as error:
             raise self._full() from error
+        except self._lmdb.Error as error:
+            # LMDB reports a short write as EIO. It writes its commit record last, in place.
+            short = errno_of(error) == errno.EIO and self._reserve.free_bytes() < _SPARE
+            if short or errno_of(error) in (errno.ENOSPC, errno.EDQUOT):
+                raise disk_full(self.path) from error
+            raise
 
     def _full(self) -> NoSpace:
         return NoSpace(

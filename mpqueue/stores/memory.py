@@ -20,16 +20,37 @@ class MemoryStore:
         self._lock = threading.Lock()
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+        """
         return self._values.get(key)
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
+        """Find the lowest key that is greater than or equal to `key`, in byte order.
+
+        Args:
+            key: The lower bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+        """
         with self._lock:
             return self._first(range(bisect_left(self._keys, key), len(self._keys)))
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
+        """Find the highest key that is less than or equal to `key`, in byte order.
+
+        Args:
+            key: The upper bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+        """
         with self._lock:
             return self._first(range(bisect_right(self._keys, key) - 1, -1, -1))
 

@@ -11,6 +11,7 @@ class Put:
     def __init__(self, first: int, count: int) -> None:
         self.first, self.count = first, count
         self.ops: list[Op] = []
+        self.due_times: list[int] = []  # The due time of each new item, or 0.
         self.done = count == 0
         self.error: BaseException | None = None
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.

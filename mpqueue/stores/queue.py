@@ -4,9 +4,7 @@ Items are keyed by sequence number, so the first and last keys give the head and
 exist only in memory, so items in flight become ready again after a crash.
 
 I1  The state lock is not held during a call to the store, except in a child just after a fork.
-I2  Puts are committed in sequence order, so no item appears below the consumer's cursor. The first
-    thread to take the commit lock writes the puts of all waiting threads.
-I3  An item moves to or from the dead-letter queue in a single commit.
+I2  An item moves to or from the dead-letter queue in a single commit.
 """
 
 from __future__ import annotations
@@ -16,57 +14,47 @@ import errno
 import os
 import struct
 import threading
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from copy import copy
-from itertools import repeat
-from typing import Any, Generic, Literal, Self, Unpack, overload
+from typing import Any, Generic, Literal, Self
 from weakref import WeakValueDictionary, finalize, proxy, ref
 
 from typing_extensions import TypeVar
 
-from mpqueue import _native
-from mpqueue._core.batch import Batch
-from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
+from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
-from mpqueue._model import extension, layout
-from mpqueue._model.options import PutOptions, to_native
+from mpqueue._model.options import to_native
 from mpqueue._model.stats import Stats
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
-    FlushFailed,
-    Full,
-    LockTimeout,
-    NoSpace,
     OptionsMismatch,
     Poisoned,
     QueueInUse,
-    QueueRemoved,
-    Sealed,
-    TooLarge,
 )
 from mpqueue.stores import entry as entries
-from mpqueue.stores.base import Op, Store, errno_of
-from mpqueue.stores.consumer import POLL_S, StoreConsumer
+from mpqueue.stores.base import Store
+from mpqueue.stores.consumer import StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
-from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
-from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META, Entry, key_of
+from mpqueue.stores.dedup import DedupWindow
+from mpqueue.stores.delays import Delays
+from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META
+from mpqueue.stores.in_flight import POLL_S
+from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin, deadline_after, time_left
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
-from mpqueue.stores.stats import Counters, delayed_count, stats_of
+from mpqueue.stores.stats import Counters, stats_of
 
 T = TypeVar("T", default=bytes)
 
 Durability = Literal["sync", "group", "none"]
 
-_NOT_WRITTEN = (NoSpace, LockTimeout, Closed, QueueRemoved)
 _CIPHER = struct.Struct("<I16s")  # id, check value
 _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keyed by id(store).
 
 
-class StoreQueue(StdlibMixin[T], Generic[T]):
+class StoreQueue(ProducerMixin[T], Generic[T]):
     """A queue with the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
     The options have the same meaning as for `mpqueue.Queue`, but they are not stored, so pass them
@@ -205,6 +193,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
         self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
+        self._suspects: dict[int, int] = {}  # The count of each suspect when it was first read.
         counts = prefix == ITEMS and any(entries.scan(self.store, ATTEMPTS))
         # Stored counts must be deleted with their items, because sequence numbers can be reused.
         self._has_counts = bool(self.max_attempts or counts)
@@ -213,360 +202,12 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
         self._written = self._next  # All puts below this number have committed or failed.
         self._oldest = next((seq for seq, _ in entries.scan(self.store, prefix)), self._next)
-        self._depth = sum(1 for _ in entries.scan(self.store, prefix))
-
-    # ---- putting
-
-    @overload
-    def put(
-        self,
-        item: T,
-        block: bool = ...,
-        timeout: float | None = ...,
-        *,
-        on_full: Literal["raise"] = ...,
-        **options: Unpack[PutOptions],
-    ) -> int: ...
-    @overload
-    def put(
-        self,
-        item: T,
-        block: bool = ...,
-        timeout: float | None = ...,
-        *,
-        on_full: Literal["raise", "drop"],
-        **options: Unpack[PutOptions],
-    ) -> int | None: ...
-    def put(
-        self,
-        item: T,
-        block: bool = True,
-        timeout: float | None = None,
-        *,
-        on_full: Literal["raise", "drop"] = "raise",
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
-    ) -> int | None:
-        """Put one item. Unless the policy is "none", the item is durable on return.
-
-        See `mpqueue.Queue.put` for the arguments.
-
-        Returns:
-            The sequence number, or None if ``on_full="drop"`` discarded the item.
-
-        Raises:
-            Full: The queue stayed at its `capacity` until the timeout expired.
-            TooLarge: The item exceeds `max_item`.
-            Sealed: The queue is sealed or shut down.
-            NoSpace: The store is full. Nothing was put.
-            FlushFailed: The commit failed, and its outcome is unknown.
-            Poisoned: An earlier commit failed. Close and reopen the queue.
-        """
-        check_timeout(timeout)
-        if on_full not in ("raise", "drop"):
-            raise ValueError(f"on_full must be 'raise' or 'drop', got {on_full!r}")
-        drop = on_full == "drop"
-        wait = timeout if block and not (drop and timeout is None) else 0
-        body = _native.body_of(item if self._encode is None else self._encode(item))
-        try:
-            extension = entries.pack_headers(headers) + entries.pack_delay(delay)
-            if key is not None:
-                return self._append_keyed([(body, extension)], [checked(key)], wait)[0]
-            return self._put([(body, extension)], wait).first
-        except Full:
-            if drop:
-                with self._state_lock:
-                    self._counters["dropped_items"] += 1
-                return None
-            raise
-
-    def put_nowait(
-        self,
-        item: T,
-        *,
-        on_full: Literal["raise", "drop"] = "raise",
-        headers: Mapping[str, str] | None = None,
-        key: bytes | str | None = None,
-        delay: float | None = None,
-    ) -> int | None:
-        """Put one item without waiting for free space. See `put`."""
-        return self.put(item, False, on_full=on_full, headers=headers, key=key, delay=delay)
-
-    def put_many(
-        self,
-        items: Iterable[T],
-        *,
-        atomic: bool = True,
-        block: bool = True,
-        timeout: float | None = None,
-        keys: Iterable[bytes | str | None] | None = None,
-        delay: float | None = None,
-    ) -> range | list[range] | list[int]:
-        """Put several items, by default atomically in one commit. See `mpqueue.Queue.put_many`.
-
-        With ``atomic=False``, the items are put in several commits if necessary. If one fails, the
-        exception's ``accepted`` attribute is the number of items already put.
-
-        Returns:
-            The sequence numbers as a range, as a list of ranges if `atomic` is false, or as a list
-            of integers if `keys` is given.
-        """
-        bodies = _native.bodies_of(items, self._encode)
-        wait = timeout if block else 0
-        return self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
-
-    def _put_encoded(
-        self,
-        items: Sequence[bytes],
-        *,
-        atomic: bool = True,
-        timeout: float | None = None,
-        keys: Iterable[bytes | str | None] | None = None,
-        delay: float | tuple[float | None, ...] | None = None,
-    ) -> range | list[range] | list[int]:
-        check_timeout(timeout)
-        delays = delay if isinstance(delay, tuple) else repeat(delay, len(items))
-        bodies = list(zip(items, map(entries.pack_delay, delays), strict=True))
-        names = None if keys is None else checked_keys(keys)
-        if names is not None and len(names) != len(bodies):
-            raise ValueError(
-                f"keys has length {len(names)}, not {len(bodies)}; pass one key or None per item"
-            )
-        if not bodies:
-            return range(0) if names is None else []
-        if atomic:
-            if names is not None:
-                return self._append_keyed(bodies, names, timeout)
-            return self._put(bodies, timeout).span
-        limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
-        deadline = _deadline(timeout)
-        ranges: list[range] = []
-        seqs: list[int] = []
-        for at in range(0, len(bodies), limit):
-            part, left = bodies[at : at + limit], _left(deadline)
-            try:
-                if names is not None:
-                    seqs += self._append_keyed(part, names[at : at + limit], left)
-                else:
-                    ranges.append(self._put(part, left).span)
-            except Exception as error:
-                error.accepted = at  # type: ignore[attr-defined]
-                raise
-        return ranges if names is None else seqs
-
-    def batch(self, timeout: float | None = None) -> Batch[T]:
-        """Return a context manager that collects items and puts them atomically on exit.
-
-        Args:
-            timeout: Seconds that each commit waits for space, or None to wait indefinitely.
-        """
-        check_timeout(timeout)
-        return Batch(self, timeout)  # type: ignore[arg-type]
-
-    def _check_key(self, key: object) -> None:
-        self._dedup.hashes([checked(key)], self.path)
-
-    def _append_keyed(
-        self,
-        bodies: Sequence[tuple[bytes, bytes]],
-        keys: Sequence[bytes | None],
-        timeout: float | None,
-    ) -> list[int]:
-        """Put the items that are not duplicates, and return a sequence number for every item."""
-        cipher = self._cipher
-        stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
-        hashes = self._dedup.hashes(stored, self.path)
-        keyed = [
-            (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
-            for (body, ext), key in zip(bodies, stored, strict=True)
-        ]
-        deadline = _deadline(timeout)
-        put = self._put(keyed, timeout, hashes=hashes)
-        retry = []
-        for at, other in put.before.items():
-            self._finish(other)
-            if isinstance(other.error, _NOT_WRITTEN):
-                retry.append(at)  # The original put failed, so this item is not a duplicate.
-            elif other.error is not None:
-                raise other.error
-        if retry:
-            some = [bodies[at] for at in retry], [keys[at] for at in retry]
-            for at, seq in zip(retry, self._append_keyed(*some, _left(deadline)), strict=True):
-                put.seqs[at] = seq
-        return put.seqs
-
-    def _put(
-        self,
-        bodies: Sequence[tuple[bytes, bytes]],
-        timeout: float | None,
-        also: Sequence[Op] = (),
-        moved: Entry | None = None,
-        hashes: Sequence[bytes | None] = (),
-    ) -> Put:
-        """Put (body, extension) pairs and apply the operations `also` in the same commit.
-
-        `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
-        """
-        if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
-            raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")
-        for body, _ in bodies:
-            if len(body) > self.max_item:
-                raise TooLarge(
-                    f"{self.path}: an item of {len(body)} bytes is larger than max_item "
-                    f"({self.max_item}); nothing was put"
-                )
-        self._guard.check(self._state_lock, self._committing)
-        self._check()  # In a forked child this changes self.epoch, which is used below.
-        now = time.time_ns() if moved is None else moved.enqueued_at
-        values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
-        put = self._claim(values, also, _deadline(timeout), hashes, moved is None)
-        try:
-            self._finish(put)
-        except BaseException as interrupt:  # Commit the put even if a signal handler raises.
-            self._finish(put)
-            if put.error is None:
-                interrupt.accepted = put.count  # type: ignore[attr-defined]
-            raise
-        if put.error is not None:
-            raise put.error
-        return put
-
-    def _claim(
-        self,
-        values: Sequence[bytes],
-        also: Sequence[Op],
-        deadline: float | None,
-        hashes: Sequence[bytes | None],
-        bounded: bool,
-    ) -> Put:
-        given, full = values, False
-        with self._state_lock:
-            while True:
-                if hashes:
-                    fresh = self._dedup.fresh(hashes)
-                    values = [given[at] for at in fresh]
-                self._check(writes=True)
-                if not bounded:
-                    break
-                if self._sealed:
-                    raise Sealed(f"{self.path}: the queue is sealed; nothing was put")
-                if self._is_shutdown:
-                    raise Sealed(f"{self.path}: this handle was shut down: open the queue again")
-                if self.capacity is None or self._depth + len(values) <= self.capacity:
-                    break
-                self._counters["full"] += not full
-                full = True
-                left = _left(deadline)
-                if left is not None and left <= 0:
-                    raise Full(f"{self.path}: the queue is full at capacity={self.capacity}")
-                self._wants_space = True
-                woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
-                if left is None and not woken:
-                    self._state_lock.release()  # _put_blocked() reads the queue statistics.
-                    try:
-                        self._put_blocked()
-                    finally:
-                        self._state_lock.acquire()
-            put = Put(self._next, len(values))
-            keys = (key_of(self._prefix, put.first + at) for at in range(put.count))
-            put.ops = [*zip(keys, values, strict=True), *also]
-            if hashes:
-                self._note_keys(put, hashes, fresh)
-            self._next += put.count
-            self._depth += put.count
-            if not put.done:
-                self._waiting.append(put)
-        return put
-
-    def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
-        """Record new deduplication keys and find each duplicate's original. The lock is held."""
-        keys = self._dedup
-        seqs = {at: put.first + number for number, at in enumerate(fresh)}
-        own = {hashes[at]: seq for at, seq in seqs.items()}
-        for at, name in enumerate(hashes):  # Look up duplicates before new keys evict old ones.
-            if at not in seqs and name is not None:
-                seqs[at], other = (own[name], None) if name in own else keys.find(name)
-                if other is not None:
-                    put.before[at] = other
-        for name, seq in own.items():
-            if name is not None:
-                put.ops += keys.remember(name, seq, put)
-                put.names.append(name)
-        put.seqs = [seqs[at] for at in range(len(hashes))]
-        self._counters["duplicate_items"] += len(hashes) - len(fresh)
-
-    def _finish(self, put: Put) -> None:
-        while not put.done:
-            with self._committing:
-                if not put.done:
-                    self._write_waiting()
-
-    def _write_waiting(self) -> None:
-        """Commit all waiting puts, or only the oldest one under the "sync" policy."""
-        with self._state_lock:
-            number = 1 if self.durability == "sync" else len(self._waiting)
-            puts, self._waiting = self._waiting[:number], self._waiting[number:]
-
-        def on_done(error: Exception | None) -> None:
-            with self._state_lock:
-                for put in puts:
-                    put.error = error
-                    put.done = True
-                    self._written = put.first + put.count
-                    if put.names:
-                        self._dedup.written(put.names, not isinstance(error, _NOT_WRITTEN))
-                    if isinstance(error, _NOT_WRITTEN):
-                        self._depth -= put.count
-                        self._space.notify_all()
-                    else:
-                        self._counters["enqueued_items"] += put.count
-                self._items.notify_all()
-
-        self._commit([op for put in puts for op in put.ops], on_done)
-
-    def _commit(
-        self,
-        ops: Sequence[Op],
-        on_done: Callable[[Exception | None], None],
-        durable: bool | None = None,
-    ) -> Exception | None:
-        """Commit `ops`, call `on_done` with the error or with None, and return the same value.
-
-        An interrupt such as KeyboardInterrupt is raised only after `on_done` has run.
-        """
-        if durable is None:
-            durable = self.durability != "none"
-        interrupt: BaseException | None = None
-        failure: Exception | None = None
-        began = time.monotonic()
-        while True:
-            try:
-                self._guard.commit(ops, durable)
-                if durable:
-                    with self._state_lock:
-                        self._counters.flushed(time.monotonic() - began)
-                break
-            except _NOT_WRITTEN as error:
-                failure = error
-                break
-            except Exception as error:
-                text = f"{self.path}: a commit failed: {error}"
-                self._poison = f"{text}; close and reopen the queue to recover"
-                self._poison_errno = errno_of(error)
-                failure = FlushFailed(self._poison_errno, f"{text}; its outcome is unknown")
-                failure.__cause__ = error
-                break
-            except BaseException as error:  # Retry after an interrupt. Commits are idempotent.
-                interrupt = error
-        on_done(failure)
-        if interrupt is not None:
-            raise interrupt
-        return failure
-
-    def _commit_or_raise(self, ops: Sequence[Op], durable: bool | None = None) -> None:
-        if failure := self._commit(ops, lambda error: None, durable):
-            raise failure
+        self._depth = 0
+        self._delays = Delays()
+        for seq, value in entries.scan(self.store, prefix):
+            self._depth += 1
+            if due := entries.due_of(value):
+                self._delays.add_stored(seq, due)
 
     # ---- consuming
 
@@ -580,11 +221,11 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             ConsumerBusy: Another consumer is still open.
         """
         check_timeout(wait)
-        deadline = _deadline(wait or 0)
+        deadline = deadline_after(wait or 0)
         with self._state_lock:
             self._check()
             while self._consumer is not None:
-                left = _left(deadline)
+                left = time_left(deadline)
                 if left is None or left <= 0:
                     raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is open")
                 self._items.wait(min(left, POLL_S))
@@ -611,10 +252,19 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         return self._wants_space
 
     def purge(self) -> int:
-        """Durably discard all ready and delayed items, and return their number.
+        """Durably discard all ready and delayed items.
 
         This uses the open consumer, or opens one temporarily. Dead letters, deduplication keys and
-        items in flight are kept. See `flush` for the exceptions.
+        items in flight are kept.
+
+        Returns:
+            The number of items discarded.
+
+        Raises:
+            NoSpace: The store is full.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Closed: The queue is closed.
         """
         own = self._consumer
         with self.consumer() if own is None else contextlib.nullcontext(own) as consumer:
@@ -623,19 +273,41 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
         return discarded
 
     def qsize(self) -> int:
-        """Return the number of ready items, including delayed ones not yet read by a consumer."""
+        """Return the number of ready items, which excludes delayed items and items in flight."""
         with self._state_lock:
             consumer = self._consumer
-            return self._depth - (
-                len(consumer._in_flight) + delayed_count(consumer._delayed) if consumer else 0
-            )
+            in_flight = len(consumer._in_flight) if consumer else 0
+            return max(0, self._depth - in_flight - self._count_delayed())
+
+    def _count_delayed(self) -> int:
+        """Make the due items ready, and count the remaining ones. The caller holds the lock."""
+        if (due := self._delays.pop_due()) and (consumer := self._consumer):
+            consumer._make_ready(due)
+        return len(self._delays)
 
     def stats(self) -> Stats:
-        """Return the statistics since the queue was opened. Fields that do not apply are zero."""
+        """Take a snapshot of the queue's statistics.
+
+        Returns:
+            The statistics. Counters start at zero when the queue is opened, and fields that apply
+            only to `mpqueue.Queue` are zero.
+
+        Raises:
+            Closed: The store is closed.
+        """
         return stats_of(self)
 
     def full(self) -> bool:
-        """Return whether the queue has reached its `capacity`."""
+        """Return whether `capacity`, `map_size` or the disk leaves no space for a small item.
+
+        The result is only advisory. For a custom store, only `capacity` is considered.
+
+        Raises:
+            Closed: The store is closed.
+        """
+        return self._exhausted() or bool(getattr(self.store, "_is_full", bool)())
+
+    def _exhausted(self) -> bool:
         return self.capacity is not None and self._depth >= self.capacity
 
     def __len__(self) -> int:
@@ -702,7 +374,16 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             self._commit_or_raise([(entries.FLUSHED, os.urandom(8))], durable=True)
 
     def checkpoint(self) -> None:
-        """Flush, then delete dead letters older than `dead_retain`. A failed delete is logged."""
+        """Make all earlier puts and acks durable, then delete expired dead letters.
+
+        A dead letter expires after `dead_retain` seconds. A failed deletion is only logged.
+
+        Raises:
+            NoSpace: The store is full.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Closed: The queue is closed.
+        """
         self.flush()
         if self._prefix == ITEMS:
             self.dead._sweep_quietly()
@@ -710,12 +391,25 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def seal(self) -> None:
         """Reject further puts. The consumer gets `Sealed` once the queue is drained.
 
-        The change is durable on return. See `flush` for the exceptions.
+        The change is durable on return.
+
+        Raises:
+            NoSpace: The store is full.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Closed: The queue is closed.
         """
         self._set_sealed(True)
 
     def unseal(self) -> None:
-        """Accept items again, with the same durability and exceptions as `seal`."""
+        """Accept puts again after `seal`. The change is durable on return.
+
+        Raises:
+            NoSpace: The store is full.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Poisoned: An earlier commit failed. Close and reopen the queue.
+            Closed: The queue is closed.
+        """
         self._set_sealed(False)
 
     def _set_sealed(self, sealed: bool) -> None:
@@ -729,7 +423,7 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
             try:
                 value = entries.pack_meta(self.uuid, self.epoch, self._sealed)
                 self._commit_or_raise([(META, value)], durable=True)
-            except _NOT_WRITTEN:
+            except NOT_WRITTEN:
                 self._sealed = before
                 raise
 
@@ -784,11 +478,3 @@ class StoreQueue(StdlibMixin[T], Generic[T]):
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"depth={self._depth}"
         return f"<mpqueue.stores.StoreQueue {self.path!r} {state}>"
-
-
-def _deadline(timeout: float | None) -> float | None:
-    return None if timeout is None else time.monotonic() + timeout
-
-
-def _left(deadline: float | None) -> float | None:
-    return None if deadline is None else deadline - time.monotonic()

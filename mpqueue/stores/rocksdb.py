@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.stores.base import Op, prepare_directory
+from mpqueue.stores.entry import ITEMS
+from mpqueue.stores.reserve import Reserve, disk_full
 from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
+_WRITE_BUFFER = 8 << 20
+# RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
+# is enough space for a new log, a table file and a manifest.
+_WORKING_SPACE = 3 * _WRITE_BUFFER
 
 
 class RocksdbStore:
@@ -32,12 +39,17 @@ class RocksdbStore:
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
         prepare_directory(self.path, "CURRENT", _LEFTOVERS)
         rocks, directory = self._rocks, self.path
+        options = rocks.Options(raw_mode=True)
+        options.set_write_buffer_size(_WRITE_BUFFER)
+        self._reserve = Reserve(os.path.join(self.path, "mpqueue-reserve"), 2 * _WORKING_SPACE)
+        self._has_garbage = True  # Keys may have been deleted since the last compaction.
         # RocksDB cannot be reopened after the process daemonizes. Its background threads do not
         # survive a fork, and they would use the old descriptor numbers while the database closes.
         self._database = Database(
             self.path,
             f"{self.path}-lock",
-            lambda handles: handles.append(rocks.Rdict(directory, rocks.Options(raw_mode=True))),
+            lambda handles: handles.append(rocks.Rdict(directory, options)),
+            self._reserve,
             resumable=False,
         )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
@@ -48,34 +60,90 @@ class RocksdbStore:
         return self._database.handles()[0]
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            Closed: The store is closed.
+        """
         value: bytes | None = self._db.get(key)
         return value
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
+        """Find the lowest key that is greater than or equal to `key`, in byte order.
+
+        Args:
+            key: The lower bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         cursor = self._db.iter()
         cursor.seek(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
+        """Find the highest key that is less than or equal to `key`, in byte order.
+
+        Args:
+            key: The upper bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         cursor = self._db.iter()
         cursor.seek_for_prev(key)
         return (cursor.key(), cursor.value()) if cursor.valid() else None
 
     def commit(self, ops: Sequence[Op], durable: bool) -> None:
-        """Apply a sequence of writes atomically. Errors from RocksDB are propagated unchanged.
+        """Apply a sequence of writes atomically.
 
         Args:
             ops: (key, value) pairs. A value of None deletes the key.
             durable: Whether this and all earlier commits must be on disk on return.
+
+        Raises:
+            NoSpace: The disk is full. Nothing was written.
+            Exception: RocksDB reported an error, which is propagated unchanged.
         """
         self._database.check_present()
+        self._reserve.commit(self, ops, partial(self._write, ops, durable), self._compact)
+
+    def _compact(self) -> int:
+        """Return the space of deleted items to the filesystem, if no items remain.
+
+        A compaction copies the remaining data, so it could otherwise run out of space. The result
+        is the reusable space within the files, which is always 0.
+        """
+        first = self.seek(ITEMS)
+        if self._has_garbage and not (first and first[0].startswith(ITEMS)):
+            self._has_garbage = False
+            self._db.compact_range(None, None)
+        return 0
+
+    def _is_full(self) -> bool:
+        return self._reserve.is_full(self._compact, _WORKING_SPACE)
+
+    def _write(self, ops: Sequence[Op], durable: bool) -> None:
+        needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
+        if self._reserve.free_bytes() < needed:
+            raise disk_full(self.path)
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:
             if value is None:
                 batch.delete(key)
+                self._has_garbage = True
             else:
                 batch.put(key, value)
         self._db.write(batch, self._options[durable])

@@ -16,6 +16,7 @@ from typing import Any
 from mpqueue._util.descriptors import Descriptor
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue
 from mpqueue.stores.base import Op
+from mpqueue.stores.reserve import Reserve, disk_full
 from mpqueue.stores.session import Database
 
 # The offset and length of the bytes that every connection locks, as SQLite's file format defines.
@@ -23,6 +24,7 @@ _SHARED_BYTES = (0x4000_0002, 510)
 _WAL_INDEX_BYTES = (128, 1)
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
+_RESERVE = 10 << 20  # Opening may use half of this, and a checkpoint copies about 4 MiB.
 
 
 class _Connection:
@@ -110,7 +112,8 @@ class SqliteStore:
         # Check the file first, so that no lock file is created next to a file that is not a store.
         if not os.path.exists(lock_path):
             _refuse_foreign(self.path)
-        self._database = Database(self.path, lock_path, partial(_connect, self.path))
+        self._reserve = Reserve(f"{self.path}-mpqueue-reserve", _RESERVE)
+        self._database = Database(self.path, lock_path, partial(_connect, self.path), self._reserve)
 
     @property
     def _writer(self) -> _Connection:
@@ -118,16 +121,46 @@ class SqliteStore:
         return writer
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if it does not exist. See `Store.get`."""
+        """Read the value of a key.
+
+        Args:
+            key: The key to look up.
+
+        Returns:
+            The value, or None if the key does not exist.
+
+        Raises:
+            Closed: The store is closed.
+        """
         row = self._read(f"{_SELECT} = ?", key)
         return None if row is None else row[1]
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the first (key, value) pair at or after `key`, or None. See `Store.seek`."""
+        """Find the lowest key that is greater than or equal to `key`, in byte order.
+
+        Args:
+            key: The lower bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         return self._read(f"{_SELECT} >= ? ORDER BY key LIMIT 1", key)
 
     def seek_back(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) pair at or before `key`, or None. See `Store.seek_back`."""
+        """Find the highest key that is less than or equal to `key`, in byte order.
+
+        Args:
+            key: The upper bound, which need not exist.
+
+        Returns:
+            The key that was found and its value, or None if there is no such key.
+
+        Raises:
+            Closed: The store is closed.
+        """
         return self._read(f"{_SELECT} <= ? ORDER BY key DESC LIMIT 1", key)
 
     def _read(self, query: str, key: bytes) -> tuple[bytes, bytes] | None:
@@ -149,6 +182,28 @@ class SqliteStore:
             sqlite3.Error: The commit failed for another reason.
         """
         self._database.check_present()
+        self._reserve.commit(self, ops, partial(self._write, ops, durable), self._reusable)
+
+    def _write(self, ops: Sequence[Op], durable: bool) -> None:
+        try:
+            self._transact(ops, durable)
+        except NoSpace:
+            # After a checkpoint, SQLite overwrites the log instead of extending it.
+            writer = self._writer
+            with writer.lock, contextlib.suppress(sqlite3.OperationalError):
+                writer.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+            self._transact(ops, durable)
+
+    def _reusable(self) -> int:
+        reader = self._database.handles()[1]
+        with reader.lock:
+            query = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+            return int(reader.execute(query).fetchall()[0][0])
+
+    def _is_full(self) -> bool:
+        return self._reserve.is_full(self._reusable)
+
+    def _transact(self, ops: Sequence[Op], durable: bool) -> None:
         writer = self._writer
         with writer.lock:
             if durable != writer.durable:
@@ -172,8 +227,7 @@ class SqliteStore:
                     )
                     raise LockTimeout(errno.ETIMEDOUT, text) from error
                 if code == sqlite3.SQLITE_FULL:
-                    text = f"{self.path}: the disk is full; nothing was written"
-                    raise NoSpace(errno.ENOSPC, text) from error
+                    raise disk_full(self.path) from error
                 raise
 
     def close(self) -> None:

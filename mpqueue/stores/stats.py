@@ -37,17 +37,6 @@ class Counters(defaultdict[str, int]):
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
 
-def delayed_count(delayed: list[tuple[float, int]]) -> int:
-    """Return how many items in a heap of (due time, seq) are not due yet."""
-    now, due, pending = time.monotonic(), 0, [0]
-    while pending:  # Visit only the due items, which are at the top of the heap.
-        index = pending.pop()
-        if index < len(delayed) and delayed[index][0] <= now:
-            due += 1
-            pending += 2 * index + 1, 2 * index + 2
-    return len(delayed) - due
-
-
 def stats_of(queue: StoreQueue[Any]) -> Stats:
     """Return a snapshot of the statistics. This reads the oldest item from the store."""
     oldest = next(entries.scan(queue.store, queue._prefix), None)
@@ -66,14 +55,15 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             consumer_attached=consumer is not None,
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._in_flight),
-            delayed_items=0 if consumer is None else delayed_count(consumer._delayed),
+            delayed_items=queue._count_delayed(),
             read_seq=queue._oldest if consumer is None else consumer._cursor,
         )
+        oldest_is_delayed = oldest is not None and oldest[0] in queue._delays
     if oldest is not None:
         now["floor"], entry = oldest[0], entries.unpack(oldest[1])
-        if entries.delay_of(entry) <= 0:
+        if not oldest_is_delayed:
             now["oldest_age_ns"] = max(0, time.time_ns() - entry.enqueued_at)
-    now["ready_items"] = now["depth"] - now["reserved_items"] - now["delayed_items"]
+    now["ready_items"] = max(0, now["depth"] - now["reserved_items"] - now["delayed_items"])
     now["floor_lag_items"] = now["next_seq"] - now["floor"]
     now["settled_items"] = now["acked_items"] + now["skipped_items"]
     return from_native(now)

@@ -1,0 +1,200 @@
+"""The in-memory state of a StoreConsumer: its position, its items in flight and their leases.
+
+The consumer reads the store in sequence order, and `_cursor` is its read position. A ready item is
+either at or after that position, or in `_returned`, the sorted list of items that await redelivery.
+The lowest sequence number is delivered first. Each delivery has its own `Delivery` object, so an
+item object from an earlier delivery cannot settle a later one.
+"""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Generic, NoReturn
+
+from typing_extensions import TypeVar
+
+from mpqueue import stores
+from mpqueue.exceptions import Closed, StaleItem
+from mpqueue.stores import attempts
+from mpqueue.stores.isolation import Isolation
+from mpqueue.stores.item import Delivery, StoreItem
+
+T = TypeVar("T", default=bytes)
+
+TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
+# Waiting threads recheck the queue at this interval, because a finalizer or signal handler cannot
+# always take the lock to wake them.
+POLL_S = 1.0
+
+
+class InFlight(Generic[T]):
+    """The base of `StoreConsumer`. None of its methods calls the store."""
+
+    def __init__(self, queue: stores.StoreQueue[T]) -> None:
+        """Do not call this directly. Use `StoreQueue.consumer()`."""
+        self.queue: stores.StoreQueue[T] = queue
+        self.closed = False
+        self._pid = os.getpid()
+        self._cursor = queue._oldest  # The lowest sequence number that has not been read yet.
+        self._returned: list[int] = []
+        self._in_flight: dict[int, Delivery] = {}
+        self._isolation = Isolation(self._in_flight)
+        self._alone = 0  # The item whose last attempt is confirmed because it was alone in flight.
+        self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
+        # The time and reason of each item's first and latest failure.
+        self._failures: dict[int, list[tuple[int, bytes]]] = {}
+        # The seq and delivery of each item that the application left unsettled.
+        self._dropped: deque[tuple[int, Delivery | None]] = deque()
+        self._refunded: set[int] = set()
+        self._state_lock: Any = queue._state_lock
+        self._guard = queue._guard
+        self._reserve_lock = threading.RLock()
+
+    @property
+    def _lock(self) -> Any:
+        """The queue's state lock, after checking that the call is not reentrant."""
+        if self._state_lock._is_owned():
+            self._guard.refuse()
+        return self._state_lock
+
+    def _check(self) -> None:
+        """Raise if closed, then process dropped items, elapsed delays and expired leases.
+
+        The caller holds the lock.
+        """
+        if self.closed:
+            raise Closed(f"{self.queue.path}: this consumer was closed")
+        if self._pid != os.getpid():
+            raise Closed(f"{self.queue.path}: this consumer belongs to the parent process")
+        self.queue._check()
+        while self._dropped:
+            seq, delivery = self._dropped.popleft()
+            if delivery is not None and self._in_flight.get(seq) is delivery:
+                if not delivery.started:
+                    self._refund(seq)
+                    self._return(seq)
+                else:
+                    self._postpone(seq, attempts.backoff(self.queue, delivery.attempts))
+        if self.queue._delays:
+            self._make_ready(self.queue._delays.pop_due())
+        while self._leases and self._leases[0][0] <= time.monotonic():
+            due, seq = heapq.heappop(self._leases)
+            delivery = self._in_flight.get(seq)
+            if delivery is not None and delivery.due == due and not delivery.committing:
+                self._record_failure(seq, "the lease expired")
+                self._return(seq)
+                self.queue._counters["expired_leases"] += 1
+
+    def _has(self, item: StoreItem[T]) -> bool:
+        return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
+
+    def _owns(self, item: StoreItem[T]) -> bool:
+        return item._consumer is self
+
+    def _holds(self, item: StoreItem[T]) -> bool:
+        with self._lock:
+            if self.closed or self.queue._closed:
+                return False
+            self._check()
+            return self._has(item)
+
+    def _return(self, seq: int) -> None:
+        """Make an item in flight ready again. The caller holds the lock."""
+        del self._in_flight[seq]
+        if seq not in self.queue._delays:
+            bisect.insort(self._returned, seq)
+        self.queue._items.notify_all()
+
+    def _make_ready(self, due: Iterable[int]) -> None:
+        """Schedule the due items that the cursor has passed. The caller holds the lock."""
+        for seq in due:
+            if seq < self._cursor and seq not in self._in_flight:
+                bisect.insort(self._returned, seq)
+
+    def _postpone(self, seq: int, delay: float) -> None:
+        """Turn an item in flight into a delayed item. The caller holds the lock."""
+        del self._in_flight[seq]
+        self.queue._delays.add(seq, time.monotonic() + delay)
+        self.queue._items.notify_all()
+
+    def _begin_commit(self, seqs: Iterable[int]) -> None:
+        """Protect items from lease expiry during their commit. The caller holds the lock."""
+        self._guard.check()
+        for seq in seqs:
+            self._in_flight[seq].committing = True
+
+    def _abort_commit(self, seqs: Iterable[int]) -> None:
+        """Keep items in flight after their commit failed, and resume their leases."""
+        with self._lock:
+            for seq in seqs:
+                if (delivery := self._in_flight.get(seq)) is not None:
+                    delivery.committing = False
+                    if delivery.due:
+                        self._lease(seq, delivery, delivery.due - time.monotonic())
+
+    def _return_all(self, seqs: Iterable[int]) -> None:
+        with self._lock:
+            for seq in seqs:
+                if seq in self._in_flight:
+                    self._return(seq)
+
+    def _abandon(self, item: StoreItem[T]) -> None:
+        """Schedule the redelivery of an item that the application left in flight.
+
+        The caller may be a finalizer that runs while the lock is held, so this method never waits
+        for the lock. If the lock is not free, the next `_check` schedules the redelivery.
+        """
+        self._dropped.append((item.seq, item._delivery))
+        if not self._state_lock._is_owned() and self._state_lock.acquire(blocking=False):
+            try:
+                self._check()
+            finally:
+                self._state_lock.release()
+
+    def _require(self, item: StoreItem[T]) -> None:
+        """Raise StaleItem unless the item is in flight. The caller holds the lock."""
+        self._check()
+        if not self._has(item):
+            self._raise_stale(item)
+
+    def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
+        raise StaleItem(
+            f"{self.queue.path}: item {item.seq} is no longer in flight, because it was already "
+            "settled or its lease expired; nothing was changed"
+        )
+
+    def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
+        delivery.due = time.monotonic() + seconds
+        heapq.heappush(self._leases, (delivery.due, seq))
+        self.queue._items.notify_all()
+
+    def _extend(self, item: StoreItem[T], seconds: float) -> None:
+        if not seconds >= 0:
+            raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
+        with self._lock:
+            self._require(item)
+            if self.queue.lease_timeout is not None:
+                self._lease(item.seq, self._in_flight[item.seq], seconds)
+
+    def _record_failure(self, seq: int, text: str | None) -> None:
+        """Record a failure reason. Only an item's first and latest failures are kept."""
+        if self.queue.max_attempts is not None and text is not None:
+            failure = (time.time_ns(), self._stored_reason(text))
+            self._failures[seq] = [self._failures.get(seq, [failure])[0], failure]
+
+    def _stored_reason(self, reason: str) -> bytes:
+        """Encrypt a reason if necessary, and truncate it to TEXT_MAX bytes of valid UTF-8."""
+        cipher = self.queue._cipher
+        text: str = reason if cipher is None else cipher.encrypt_reason(reason)
+        return text.encode(errors="backslashreplace")[:TEXT_MAX].decode(errors="ignore").encode()
+
+    def _refund(self, seq: int) -> None:
+        """Undo the attempt of an item in flight, which close() stores. The lock is held."""
+        self.queue._counts[seq] = self._in_flight[seq].attempts - 1
+        self._refunded.add(seq)

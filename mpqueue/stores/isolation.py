@@ -1,0 +1,59 @@
+"""Retry an item alone before dead-lettering it for a consumer crash.
+
+The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
+queue's state lock.
+
+I1  A suspect holds back other items for at most LIMIT_S.
+I2  Two suspects are never in flight together.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+LIMIT_S = 10.0
+POSTPONE_S = 0.25  # How long a suspect is delayed while another one is in flight.
+EXTRA_ATTEMPTS = 3  # The most attempts beyond max_attempts that a suspect gets.
+
+
+class Isolation:
+    """Decides when a suspect, and the items after it, may be delivered.
+
+    Args:
+        in_flight: A live view of the sequence numbers that are in flight.
+    """
+
+    def __init__(self, in_flight: Collection[int]) -> None:
+        self._in_flight = in_flight
+        self._suspect = 0  # The suspect that was delivered most recently.
+        self._waiting = False  # A suspect is waiting for the items in flight to be settled.
+        self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
+
+    def blocks(self) -> bool:
+        """Return whether a suspect prevents all deliveries now."""
+        active = self._waiting or self._suspect in self._in_flight
+        return active and bool(self._in_flight) and time.monotonic() < self.until
+
+    def resume(self) -> bool:
+        """Return whether the next item may be reserved, and if so, end the wait of a suspect."""
+        if self.blocks():
+            return False
+        self._waiting = False
+        return True
+
+    def has_other_suspect(self, seq: int) -> bool:
+        """Return whether a suspect other than `seq` is in flight."""
+        return self._suspect != seq and self._suspect in self._in_flight
+
+    def admit(self, seq: int) -> bool:
+        """Return whether the suspect `seq`, which was just reserved, may be delivered now."""
+        alone, now = len(self._in_flight) == 1, time.monotonic()
+        # Do not restart the time limit while other items stay in flight. One long job would
+        # otherwise stop all deliveries once for each suspect.
+        if alone or not self.until:
+            self.until = now + LIMIT_S
+        self._waiting = not alone and now < self.until
+        if not self._waiting:
+            self._suspect = seq
+        return not self._waiting

@@ -1,0 +1,136 @@
+"""Disk space that an on-disk store sets aside, so that it can be drained on a full disk.
+
+A database needs space even to delete a key. The store therefore preallocates a file, and shrinks it
+whenever a commit that adds no items fails for lack of space. Puts never use this space, and must
+restore the file first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Sequence
+
+from mpqueue.exceptions import NoSpace
+from mpqueue.stores.base import Op, Store
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+
+_STEP = 256 << 10  # Release little at a time, because other processes can take the released space.
+_SMALL_PUT = 32 << 10  # The space that a database may need for one small item.
+_FILESYSTEM_OWN = 16 << 20  # ext4 withholds up to this much free space even from root.
+_ITEM_KEYS = (ITEMS, DEAD_LETTERS)
+
+
+class Reserve:
+    """The reserve file of a store. No descriptor is kept open, so daemonizing does not affect it.
+
+    Args:
+        path: The file, which the first put creates.
+        size: The bytes that the database needs to open and to delete small items.
+    """
+
+    def __init__(self, path: str, size: int) -> None:
+        self._path = path
+        self._base = self._target = size
+        self._size = 0
+
+    def free_bytes(self) -> int:
+        """Return the free space on the disk, or a very large number if it is unknown."""
+        with contextlib.suppress(OSError):
+            disk = os.statvfs(os.path.dirname(self._path))
+            if disk.f_blocks:
+                for_root = disk.f_bfree * disk.f_frsize - _FILESYSTEM_OWN
+                return max(disk.f_bavail * disk.f_frsize, for_root if os.geteuid() == 0 else 0)
+        return 1 << 62
+
+    def prepare_open(self) -> None:
+        """Release the space that opening the database may need. The store must be locked."""
+        with contextlib.suppress(OSError):
+            self._size = os.lstat(self._path).st_size
+        self._target = max(self._target, self._size)
+        if (missing := self._target - self._base // 2 - self.free_bytes()) > 0:
+            self.release(missing)
+
+    def release(self, size: int) -> bool:
+        """Return up to `size` bytes to the filesystem. Return False if none were left."""
+        before = self._size
+        if before:
+            self._resize(max(0, before - size))
+        return self._size < before
+
+    def is_full(self, reusable: Callable[[], int], needed: int = _SMALL_PUT) -> bool:
+        """Return whether a put that needs `needed` bytes would be refused. See `commit`."""
+        needed += self._target - self._size
+        return self.free_bytes() < needed and reusable() + self.free_bytes() < needed
+
+    def commit(
+        self,
+        store: Store,
+        ops: Sequence[Op],
+        write: Callable[[], None],
+        reusable: Callable[[], int],
+    ) -> None:
+        """Call `write`, and let it use the reserve unless it adds items.
+
+        Args:
+            store: The store, which is read to tell new items from rewritten ones.
+            ops: The operations that `write` applies.
+            write: Commits `ops`, or raises NoSpace and writes nothing.
+            reusable: Returns the unused bytes within the database's own files.
+
+        Raises:
+            NoSpace: The disk is full. Nothing was written.
+        """
+        size = sum(len(value) for _, value in ops if value is not None)
+        # A database may have to write a commit a second time, when it empties its log.
+        target = max(self._target, self._base + size // _STEP * _STEP)
+        if self._size < target and _adds_items(store, ops):
+            # The database may have grown into the reserve while it was drained, and does not
+            # shrink. Its unused pages then take the place of the missing part.
+            if not self._resize(target):
+                unused = reusable()
+                if not self._resize(target) and unused < target - self._size + size + _SMALL_PUT:
+                    raise disk_full(os.path.dirname(self._path))
+            self._target = max(self._target, self._size)
+        step = _STEP
+        while True:
+            try:
+                return write()
+            except NoSpace:
+                if _adds_items(store, ops) or not self.release(step):
+                    raise
+                step *= 2
+
+    def _resize(self, size: int) -> bool:
+        """Change the size of the file. Return False if the disk has no space for that."""
+        if size - self._size > self.free_bytes():
+            return False
+        try:
+            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            try:
+                if size > self._size:
+                    os.posix_fallocate(fd, 0, size)
+                self._size = size
+            finally:
+                os.ftruncate(fd, self._size)  # This also undoes a partial allocation.
+                os.close(fd)
+        except OSError as error:
+            # After any other error, such as dropped privileges, the store works without a reserve.
+            return error.errno not in (errno.ENOSPC, errno.EDQUOT)
+        return True
+
+
+def disk_full(path: str) -> NoSpace:
+    """Return the exception for a commit that was refused because the disk is full."""
+    return NoSpace(
+        errno.ENOSPC,
+        f"{path}: the disk is full; nothing was written. Consume items or free disk space",
+    )
+
+
+def _adds_items(store: Store, ops: Sequence[Op]) -> bool:
+    """Return whether a commit increases the total number of items and dead letters."""
+    written = [key for key, value in ops if value is not None and key.startswith(_ITEM_KEYS)]
+    deleted = sum(value is None and key.startswith(_ITEM_KEYS) for key, value in ops)
+    return len(written) > deleted and store.get(written[-1]) is None

@@ -1,0 +1,305 @@
+"""The methods of a StoreConsumer that settle items: acks, nacks, requeues and dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
+
+from mpqueue import stores
+from mpqueue._core.dead_letters import PARKED, Select, parked
+from mpqueue._core.stdlib_compat import check_delay
+from mpqueue._model import extension, layout
+from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
+from mpqueue.stores import attempts
+from mpqueue.stores import entry as entries
+from mpqueue.stores.base import Op
+from mpqueue.stores.entry import ATTEMPTS, Entry, key_of
+from mpqueue.stores.in_flight import InFlight
+from mpqueue.stores.item import StoreItem
+
+T = TypeVar("T", default=bytes)
+
+
+class SettleMixin(InFlight[T], Generic[T]):
+    """Ends deliveries, and writes their outcome to the store."""
+
+    def ack(self, item: StoreItem[T], durable: bool = False) -> None:
+        """Remove an item from the queue. Acking it again has no effect.
+
+        Args:
+            item: An item in flight.
+            durable: Return only after the ack is on disk. The "sync" policy always does this.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
+        """
+        self.ack_many([item], durable)
+
+    def ack_many(self, items: Iterable[StoreItem[T]], durable: bool = False) -> None:
+        """Ack several items in one commit. See `StoreItem.ack`.
+
+        Args:
+            items: Items in flight.
+            durable: Whether to wait until the acks are on disk.
+
+        Raises:
+            StaleItem: Some of the items are no longer in flight. The others were acked.
+        """
+        items = [_checked(item) for item in items]
+        with self._lock:
+            self._check()
+            current = [item.seq for item in items if self._has(item)]
+            self._begin_commit(current)
+            others = [item for item in items if not self._has(item)]
+        self._settle(current, durable)
+        for item in items:
+            item._settled = True
+        for item in others:
+            if item._delivery is None or not item._delivery.acked:
+                self._raise_stale(item)
+
+    def ack_up_to(self, seq: int) -> int:
+        """Ack all items in flight whose sequence number is below `seq`.
+
+        Args:
+            seq: The first sequence number that is not acked.
+
+        Returns:
+            The number of acked items.
+
+        Raises:
+            OutOfRange: `seq` is beyond the consumer's read position. Nothing was acked.
+        """
+        with self._lock:
+            self._check()
+            if seq > self._cursor:
+                raise OutOfRange(
+                    f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
+                    "acked"
+                )
+            in_flight = self._in_flight.items()
+            below = [each for each, delivery in in_flight if each < seq and delivery.received]
+            self._begin_commit(below)
+        self._settle(below)
+        return len(below)
+
+    def _settle(self, seqs: Sequence[int], durable: bool = False) -> None:
+        queue = self.queue
+        if not seqs:
+            return
+        if durable and queue._poison is not None:
+            self._abort_commit(seqs)
+            raise Poisoned(queue._poison_errno, queue._poison)
+        durable = durable or queue.durability == "sync"
+
+        def on_done(error: Exception | None) -> None:
+            if error is None:
+                self._forget(seqs, acked=True)
+            else:
+                self._abort_commit(seqs)
+
+        ops = [op for seq in seqs for op in self._removal(seq)]
+        if failure := queue._commit(ops, on_done, durable):
+            raise failure
+
+    def _removal(self, seq: int) -> list[Op]:
+        ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
+        if self.queue._has_counts:
+            ops.append((key_of(ATTEMPTS, seq), None))
+        return ops
+
+    def _forget(self, seqs: Iterable[int], acked: bool = False) -> None:
+        """Drop the in-memory state of deleted items and wake producers that wait for space."""
+        queue = self.queue
+        with self._lock:
+            for seq in seqs:
+                if (delivery := self._in_flight.pop(seq, None)) is not None:
+                    delivery.acked = acked
+                    queue._depth -= 1
+                    queue._counters["acked_items"] += 1
+                queue._counts.pop(seq, None)
+                queue._suspects.pop(seq, None)
+                queue._delays.discard(seq)
+                self._failures.pop(seq, None)
+                self._refunded.discard(seq)
+            queue._wants_space = False
+            queue._space.notify_all()
+            if queue._sealed or queue._is_shutdown or self._isolation.until:
+                queue._items.notify_all()
+
+    def nack(
+        self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None
+    ) -> None:
+        """Return an item to its position in the queue for redelivery.
+
+        Args:
+            item: An item in flight.
+            delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
+                stored as durably as a put.
+            reason: A description of the failure, kept if the item becomes a dead letter.
+
+        Raises:
+            StaleItem: The reservation has ended.
+            NoSpace: The store has no space to record `delay`. The item stays in flight.
+            FlushFailed: The commit failed, and its outcome is unknown.
+            Closed: The consumer or the queue is closed.
+        """
+        _checked(item)._rejected = True
+        queue = self.queue
+        explicit = delay is not None
+        if delay is None:
+            delay = attempts.backoff(queue, item.attempts)
+        ops: list[Op] = []
+        if delay:
+            delayed = entries.delayed(item._entry, delay)
+            ops.append((key_of(queue._prefix, item.seq), entries.pack(delayed)))
+        with self._lock:
+            self._check()
+            if not self._has(item):
+                item._settled = True
+                self._raise_stale(item)
+            self._record_failure(item.seq, reason)
+            queue._counters["nacked_items"] += 1
+            if self._in_flight[item.seq].unconfirmed:
+                ops += attempts.writes(queue, [(item.seq, queue._counts[item.seq])])
+            if not ops:
+                self._return(item.seq)
+            else:
+                self._begin_commit([item.seq])
+        if ops:
+            try:
+                queue._commit_or_raise(ops, None if delay else False)
+            except BaseException as error:
+                # Without space, a backoff applies only until the queue is closed.
+                if not isinstance(error, NoSpace) or (explicit and delay):
+                    self._abort_commit([item.seq])
+                    raise
+            with self._lock:
+                self._postpone(item.seq, delay)
+        item._settled = True
+
+    def _release(self, item: StoreItem[T], delay: float) -> None:
+        item._rejected = True
+        check_delay(delay)
+        queue = self.queue
+        if (ops := attempts.writes(queue, [(item.seq, item.attempts - 1)])) and self._holds(item):
+            queue._commit_or_raise(ops, False)
+        with self._lock:
+            self._check()
+            if self._has(item):
+                queue._counts[item.seq] = item.attempts - 1
+        self.nack(item, delay)
+
+    def rewind(self) -> tuple[int, int]:
+        """Make all items in flight ready again.
+
+        Returns:
+            The number of items and the total size of their bodies in bytes.
+        """
+        with self._lock:
+            self._check()
+            seqs = [seq for seq, delivery in self._in_flight.items() if not delivery.committing]
+            size = sum(self._in_flight[seq].size for seq in seqs)
+            for seq in seqs:
+                self._return(seq)
+        return len(seqs), size
+
+    def requeue(self, item: StoreItem[T], /) -> None:
+        """Move an item in flight to the end of the queue, even if the queue is full or sealed.
+
+        The item keeps its ID, enqueue time and attempt count. The move is atomic and as durable as
+        a put.
+
+        Args:
+            item: An item in flight.
+
+        Raises:
+            StaleItem: The item is no longer in flight.
+            NoSpace: The store is full. The item stays in flight.
+            FlushFailed: The commit failed, and its outcome is unknown.
+        """
+        _checked(item)._rejected = True
+        self._move(item, self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
+        with self._lock:
+            self.queue._counters["moved_items"] += 1
+
+    def park(self, item: StoreItem[T]) -> None:
+        """Move an item to the dead-letter queue until `unpark` is called.
+
+        Parked items are exempt from `dead_retain`. Durability and exceptions are as for `requeue`.
+
+        Args:
+            item: An item in flight.
+        """
+        self._dead_letter(_checked(item), PARKED)
+
+    def unpark(self, select: Select | None = None, *, timeout: float | None = 0) -> int:
+        """Move parked items to the end of the queue, keeping their attempt counts.
+
+        Args:
+            select: The items to move, as for `mpqueue.DeadLetters.redrive`, or None for all.
+            timeout: Seconds to wait for space, or None to wait indefinitely.
+
+        Returns:
+            The number of items moved.
+
+        Raises:
+            Full: The queue had no space. Items that were already moved stay there.
+        """
+        return self.queue.dead.redrive(parked(select), timeout=timeout)
+
+    def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
+        """Move an item to the dead-letter queue. On failure, the item stays in flight."""
+        item._rejected = True
+        more = {
+            "attempts": item.attempts.to_bytes(4, "little"),
+            "reason": self._stored_reason(reason),
+            "enqueued": item._entry.enqueued_at.to_bytes(8, "little"),
+        }
+        if failures := self._failures.get(item.seq):
+            more["history"] = extension.pack_history(*failures)
+        self._move(item, self.queue._dead_queue, 0, **more)
+        with self._lock:
+            self.queue._counters["dead_items"] += 1
+
+    def _redrive(
+        self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
+    ) -> int:
+        """Move the first of `items` back to `queue`, and return the number moved, which is 1."""
+        metadata = extension.unpack(items[0]._extension)
+        was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
+        kept = {"attempts": metadata[layout.EXT_ATTEMPTS]} if was_parked else {}
+        self._move(items[0], queue, timeout, **kept)
+        return 1
+
+    def _redrive_skip(self, item: StoreItem[T]) -> None:
+        """Leave an item in flight until the consumer closes, without counting the delivery."""
+        item._settled = True
+
+    def _move(
+        self, item: StoreItem[T], to: stores.StoreQueue[Any], timeout: float | None, **more: bytes
+    ) -> None:
+        """Append an item to the queue `to` and delete the original in the same commit."""
+        with self._lock:
+            self._require(item)
+            self._begin_commit([item.seq])
+        origin = extension.pack_origin(item.id)
+        moved: Entry = entries.moved(item._entry, origin, **more)
+        within = moved if to is self.queue else None
+        try:
+            to._put([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
+        except BaseException:
+            self._abort_commit([item.seq])
+            raise
+        item._settled = True
+        self._forget([item.seq])
+
+
+def _checked(item: StoreItem[T]) -> StoreItem[T]:
+    if not isinstance(item, StoreItem):
+        raise TypeError(f"expected an item of this queue, got {type(item).__name__}")
+    return item

@@ -1,0 +1,106 @@
+"""A StoreQueue can be opened and drained on a full disk, and accepts puts again afterwards."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import LmdbStore, RocksdbStore, SqliteStore, StoreQueue
+from rig import small_ext4, tmpfs
+
+MIB = 1 << 20
+SIZES = {SqliteStore: 18 * MIB, LmdbStore: 10 * MIB, RocksdbStore: 90 * MIB}
+BODY = random.Random(0).randbytes(50_000)
+
+pytestmark = pytest.mark.parametrize("kind", SIZES)
+
+
+@pytest.fixture(params=["tmpfs", pytest.param("ext4", marks=pytest.mark.exhaustive)])
+def disk(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Iterator[Path]:
+    """Mount a small filesystem for this test."""
+    if request.param == "ext4":
+        mounted = small_ext4(tmp_path, 2 * SIZES[kind])
+    else:
+        mounted = tmpfs(tmp_path / "small", SIZES[kind])
+    with mounted as path:
+        yield path
+
+
+@contextlib.contextmanager
+def opened(kind: Any, disk: Path) -> Iterator[StoreQueue]:
+    with contextlib.closing(kind(disk / "store")) as store, StoreQueue(store, max_attempts=2) as q:
+        yield q
+
+
+def fill(disk: Path) -> None:
+    with open(disk / "filler", "ab", buffering=0) as file:
+        for piece in (MIB, 4096):
+            with contextlib.suppress(OSError):
+                while True:
+                    os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, piece)
+
+
+def put_until_refused(q: StoreQueue) -> None:
+    for body in (BODY, BODY[:4000]):
+        with pytest.raises(mpqueue.NoSpace, match="the disk is full"):
+            while True:
+                q.put(body)
+
+
+def drain(q: StoreQueue) -> None:
+    """Ack every item except the first, which fails until it becomes a dead letter."""
+    depth, acked = len(q), 0
+    with q.consumer() as c:
+        while item := c.reserve(0):
+            if item.seq == 1:
+                item.nack()
+            else:
+                assert BODY.startswith(item.body)
+                item.ack()
+                acked += 1
+    assert (acked, len(q), len(q.dead)) == (depth - 1, 0, 1)
+
+
+@pytest.mark.parametrize("empty", [drain, StoreQueue.purge])
+def test_a_disk_that_the_queue_filled(kind: Any, disk: Path, empty: Any) -> None:
+    with opened(kind, disk) as q:
+        assert not q.full()
+        put_until_refused(q)
+        empty(q)
+        assert not q.full()
+        q.put_many([BODY] * 10)
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_a_disk_that_another_program_filled(kind: Any, disk: Path, crash: bool) -> None:
+    script = f"""
+import os, random, sys
+from mpqueue import stores
+store = stores.{kind.__name__}(sys.argv[1])
+q = stores.StoreQueue(store)
+q.put_many([random.Random(0).randbytes({len(BODY)})] * 60)
+if {crash}:
+    os._exit(0)
+q.close()
+store.close()
+"""
+    subprocess.run([sys.executable, "-P", "-c", script, disk / "store"], check=True, timeout=60)
+    fill(disk)
+    with opened(kind, disk) as q:
+        assert len(q) == 60
+        put_until_refused(q)
+        assert q.full()
+        fill(disk)
+        drain(q)
+        (disk / "filler").unlink()
+        assert not q.full()
+        q.put(BODY)

@@ -1,0 +1,200 @@
+"""In a StoreQueue, no delayed, failing or crashing item blocks or harms the others."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+import mpqueue
+from faulty import FaultyStore
+from mpqueue.stores import MemoryStore, Op, StoreQueue, isolation
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+
+
+class Clock:
+    """Advances both clocks on request."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.ahead = 0.0
+        monotonic, time_ns = time.monotonic, time.time_ns
+        monkeypatch.setattr(time, "monotonic", lambda: monotonic() + self.ahead)
+        monkeypatch.setattr(time, "time_ns", lambda: time_ns() + int(self.ahead * 1e9))
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    return Clock(monkeypatch)
+
+
+def crash(queue: Any) -> Any:
+    """Return the queue as a new process finds it, if this process were killed now."""
+    store = FaultyStore()
+    for ops, _ in queue.store.log:
+        store.commit(ops, False)
+    queue.close()
+    return StoreQueue(store, max_attempts=queue.max_attempts)
+
+
+def with_suspects(suspects: int, others: int) -> Any:
+    queue = StoreQueue(FaultyStore(), max_attempts=1)
+    queue.put_many([b"%d" % n for n in range(suspects + others)])
+    consumer = queue.consumer()
+    in_flight = consumer.reserve_many(suspects)
+    assert len(in_flight) == suspects
+    return crash(queue)
+
+
+@pytest.mark.parametrize("poison", [0, 3, 7])
+@pytest.mark.parametrize("max_attempts", [1, 3])
+def test_only_the_poison_item_becomes_a_dead_letter(poison: int, max_attempts: int) -> None:
+    queue = StoreQueue(FaultyStore(), max_attempts=max_attempts)
+    queue.put_many([b"%d" % n for n in range(12)])
+    done, crashes = [], 0
+    while len(queue):
+        consumer = queue.consumer()
+        batch = consumer.reserve_many(8, timeout=0)
+        if b"%d" % poison in [item.body for item in batch]:
+            queue, crashes = crash(queue), crashes + 1
+            assert crashes <= max_attempts + 1
+        else:
+            done += [int(item.body) for item in batch]
+            consumer.ack_many(batch)
+            consumer.close()
+    assert done == [n for n in range(12) if n != poison]
+    assert [int(letter.body) for letter in queue.dead] == [poison]
+
+
+@pytest.mark.parametrize("outcome", ["nack", "close"])
+def test_a_failure_without_a_crash_gives_no_extra_attempt(outcome: str) -> None:
+    queue = StoreQueue(FaultyStore(), max_attempts=1)
+    queue.put_many([b"a", b"b"])
+    consumer = queue.consumer()
+    items = consumer.reserve_many(2)
+    for item in items:
+        assert item.body
+        item.nack() if outcome == "nack" else None
+    consumer.close()
+    with crash(queue) as again, again.consumer() as consumer:
+        assert (consumer.reserve(0), len(again.dead)) == (None, 2)
+
+
+def test_a_released_suspect_remains_a_suspect() -> None:
+    queue = with_suspects(2, 0)
+    with queue.consumer() as consumer:
+        consumer.reserve().release()
+        consumer.reserve().release()
+    with crash(queue) as again, again.consumer() as consumer:
+        assert [item.body for item in consumer.drain(ack="on_read")] == [b"0", b"1"]
+
+
+def test_isolation_has_a_time_limit(clock: Clock) -> None:
+    with with_suspects(2, 1) as queue, queue.consumer() as consumer:
+        slow = consumer.reserve()
+        assert (consumer.reserve(0.001), consumer.wait(0)) == (None, False)
+        clock.ahead += isolation.LIMIT_S
+        assert consumer.take(0).body == b"2"
+        assert consumer.reserve(0) is None  # Two suspects are never in flight together.
+        slow.ack()
+        assert consumer.take(30).body == b"1"
+
+
+def test_a_slow_suspect_cannot_crash_the_process_forever(clock: Clock) -> None:
+    queue = with_suspects(2, 0)
+    for _ in range(isolation.EXTRA_ATTEMPTS):
+        queue.put(b"other")
+        consumer = queue.consumer()
+        in_flight = [consumer.reserve(0)]
+        clock.ahead += isolation.LIMIT_S
+        in_flight.append(consumer.reserve(0))
+        assert [item.body for item in in_flight] == [b"0", b"other"]
+        queue = crash(queue)
+    with queue, queue.consumer() as consumer:
+        assert len(list(consumer.drain(ack="on_read"))) == 1 + isolation.EXTRA_ATTEMPTS
+        assert [letter.body for letter in queue.dead] == [b"0"]
+
+
+@pytest.mark.parametrize("reader", ["none", "consumer", "reopen"])
+def test_delayed_items_count_as_ready_only_when_due(clock: Clock, reader: str) -> None:
+    with contextlib.ExitStack() as stack:
+        queue = stack.enter_context(StoreQueue(FaultyStore()))
+        queue.put_many([b"x"] * 3, delay=100)
+        queue.put(b"y", delay=200)
+        if reader == "reopen":
+            queue = stack.enter_context(crash(queue))
+        elif reader == "consumer":
+            assert stack.enter_context(queue.consumer()).reserve(0) is None
+        for ready in (0, 3, 4):
+            stats = queue.stats()
+            assert (stats.ready_items, stats.delayed_items) == (ready, 4 - ready)
+            assert (queue.qsize(), queue.empty()) == (ready, not ready)
+            clock.ahead += 100
+        consumer = queue._consumer or stack.enter_context(queue.consumer())
+        assert [item.seq for item in consumer.drain(ack="on_read")] == [1, 2, 3, 4]
+
+
+def test_items_that_become_due_during_a_scan_stay_in_order() -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        for step in range(100):
+            seqs = queue.put_many([b"x"] * 10, delay=step * 1e-5)
+            assert [consumer.take().seq for _ in seqs] == list(seqs)
+
+
+def test_the_default_backoff_grows_while_other_items_proceed(clock: Clock) -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        queue.put(b"bad")
+        consumer.reserve(0).nack()
+        for expected in (1, 4, 16):
+            consumer.reserve(0).nack()
+            assert 0 <= consumer.next_delay() <= expected
+            assert expected == 1 or consumer.next_delay() > expected / 4
+            queue.put(b"good")
+            assert b"good" in {item.body for item in consumer.peek_many(2)}
+            clock.ahead += expected
+            bad, good = consumer.reserve_many(2, timeout=0)
+            good.ack()
+            bad.release()
+
+
+def test_purge_discards_every_item_that_is_not_in_flight() -> None:
+    with StoreQueue(MemoryStore(), max_attempts=2) as queue, queue.consumer() as consumer:
+        queue.put_many([b"x"] * 600)
+        queue.put(b"delayed", delay=100)
+        kept, retried, exhausted = consumer.reserve_many(3)
+        retried.nack(100)
+        exhausted.nack()
+        consumer.reserve().nack()
+        assert queue.purge() == 600
+        assert (len(queue), queue.stats().delayed_items, len(queue.dead)) == (1, 0, 0)
+        kept.release()
+        queue.put(b"new")
+        assert [item.seq for item in consumer.drain(ack="on_read")] == [1, 602]
+
+
+class FullStore(MemoryStore):
+    """A store that can no longer write items or dead letters once `full` is set."""
+
+    full = False
+
+    def commit(self, ops: Sequence[Op], durable: bool) -> None:
+        if self.full and any(v and key.startswith((ITEMS, DEAD_LETTERS)) for key, v in ops):
+            raise mpqueue.NoSpace(errno.ENOSPC, "full")
+        super().commit(ops, durable)
+
+
+@pytest.mark.parametrize("max_attempts", [None, 2])
+def test_a_failing_item_does_not_block_a_full_store(max_attempts: int | None, clock: Clock) -> None:
+    store = FullStore()
+    with StoreQueue(store, max_attempts=max_attempts) as queue, queue.consumer() as consumer:
+        queue.put_many([b"bad", b"good"])
+        store.full = True
+        consumer.reserve(0).nack()
+        consumer.reserve(0).nack()
+        assert consumer.take(0).body == b"good"
+        store.full = False
+        clock.ahead += 60
+        assert (consumer.take(0) is None) == (len(queue.dead) == 1) == bool(max_attempts)
