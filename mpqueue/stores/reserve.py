@@ -1,8 +1,7 @@
 """Disk space that an on-disk store sets aside, so that it can be drained on a full disk.
 
 A database needs space even to delete a key. The store therefore preallocates a file, and shrinks it
-whenever a commit that adds no items fails for lack of space. Puts never use this space, and must
-restore the file first.
+whenever a commit that adds no items fails for lack of space. A put must restore the file first.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ class Reserve:
 
     Args:
         path: The file, which the first put creates.
-        size: The bytes that the database needs to open and to delete small items.
+        size: The minimum size in bytes. The file is larger after a large put.
+        to_open: The free bytes that the database needs to open.
     """
 
-    def __init__(self, path: str, size: int) -> None:
-        self._path = path
-        self._base = self._target = size
+    def __init__(self, path: str, size: int, to_open: int = _STEP) -> None:
+        self._path, self._base, self._to_open = path, size, to_open
         self._size = 0
 
     def free_bytes(self) -> int:
@@ -48,8 +47,7 @@ class Reserve:
         """Release the space that opening the database may need. The store must be locked."""
         with contextlib.suppress(OSError):
             self._size = os.lstat(self._path).st_size
-        self._target = max(self._target, self._size)
-        if (missing := self._target - self._base // 2 - self.free_bytes()) > 0:
+        if (missing := self._to_open + max(0, self._size - self._base) - self.free_bytes()) > 0:
             self.release(missing)
 
     def release(self, size: int) -> bool:
@@ -61,7 +59,7 @@ class Reserve:
 
     def is_full(self, reusable: Callable[[], int], needed: int = _SMALL_PUT) -> bool:
         """Return whether a put that needs `needed` bytes would be refused. See `commit`."""
-        needed += self._target - self._size
+        needed += max(0, self._base - self._size)
         return self.free_bytes() < needed and reusable() + self.free_bytes() < needed
 
     def commit(
@@ -84,21 +82,23 @@ class Reserve:
         """
         size = sum(len(value) for _, value in ops if value is not None)
         # A database may have to write a commit a second time, when it empties its log.
-        target = max(self._target, self._base + size // _STEP * _STEP)
-        if self._size < target and _adds_items(store, ops):
-            # The database may have grown into the reserve while it was drained, and does not
-            # shrink. Its unused pages then take the place of the missing part.
-            if not self._resize(target):
-                unused = reusable()
-                if not self._resize(target) and unused < target - self._size + size + _SMALL_PUT:
-                    raise disk_full(os.path.dirname(self._path))
-            self._target = max(self._target, self._size)
+        target = self._base + size // _STEP * _STEP
+
+        def fits_in_files(released: int) -> bool:
+            # A database may grow into the reserve while it is drained, and does not shrink. Its
+            # unused pages then take the place of the missing part.
+            return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
+
+        short = self._size < target and _adds_items(store, ops)
+        # Try again after reusable(), which may return space to the filesystem.
+        if short and not (self._resize(target) or fits_in_files(0) or self._resize(target)):
+            raise disk_full(os.path.dirname(self._path))
         step = _STEP
         while True:
             try:
                 return write()
             except NoSpace:
-                if _adds_items(store, ops) or not self.release(step):
+                if (_adds_items(store, ops) and not fits_in_files(step)) or not self.release(step):
                     raise
                 step *= 2
 

@@ -14,10 +14,10 @@ from mpqueue.stores.reserve import Reserve, disk_full
 from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
-_WRITE_BUFFER = 8 << 20
+_WRITE_BUFFER = 4 << 20
 # RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
 # is enough space for a new log, a table file and a manifest.
-_WORKING_SPACE = 3 * _WRITE_BUFFER
+_WORKING_SPACE = 4 * _WRITE_BUFFER
 
 
 class RocksdbStore:
@@ -41,7 +41,9 @@ class RocksdbStore:
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
-        self._reserve = Reserve(os.path.join(self.path, "mpqueue-reserve"), 2 * _WORKING_SPACE)
+        self._reserve = Reserve(
+            os.path.join(self.path, "mpqueue-reserve"), 3 * _WORKING_SPACE, _WORKING_SPACE
+        )
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         # RocksDB cannot be reopened after the process daemonizes. Its background threads do not
         # survive a fork, and they would use the old descriptor numbers while the database closes.

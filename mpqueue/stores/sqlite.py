@@ -24,7 +24,7 @@ _SHARED_BYTES = (0x4000_0002, 510)
 _WAL_INDEX_BYTES = (128, 1)
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
-_RESERVE = 10 << 20  # Opening may use half of this, and a checkpoint copies about 4 MiB.
+_RESERVE = 8 << 20  # A checkpoint copies about 4 MiB.
 
 
 class _Connection:

@@ -18,7 +18,7 @@ from mpqueue.stores import LmdbStore, RocksdbStore, SqliteStore, StoreQueue
 from rig import small_ext4, tmpfs
 
 MIB = 1 << 20
-SIZES = {SqliteStore: 18 * MIB, LmdbStore: 10 * MIB, RocksdbStore: 90 * MIB}
+SIZES = {SqliteStore: 18 * MIB, LmdbStore: 10 * MIB, RocksdbStore: 80 * MIB}
 BODY = random.Random(0).randbytes(50_000)
 
 pytestmark = pytest.mark.parametrize("kind", SIZES)
