@@ -416,6 +416,7 @@ class Relay:
         self._put: set[str] = set()
         self._incomplete: set[str] = set()
         self._next_check = 0.0
+        self._warned_full = False
         self._release = self._acquire_lock(table, time.monotonic() + wait)
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
@@ -458,7 +459,12 @@ class Relay:
                 key = _database.text(stored)
                 try:
                     self._put_row(key, body, headers, timeout)
-                except (Full, LockTimeout):
+                except (Full, LockTimeout) as error:
+                    if not self._warned_full:
+                        self._warned_full = True
+                        log.warn(
+                            "outbox %s: rows stay in the table for now: %s", self._table, error
+                        )
                     break
                 except (TooLarge, TypeError, ValueError) as error:
                     if isinstance(error, MpqueueError) and not isinstance(error, TooLarge):

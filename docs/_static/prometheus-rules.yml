@@ -71,7 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.queue }} is full"
-          description: "Puts are blocking, failing or being dropped. Check the consumer."
+          description: "Puts are blocking, failing or being dropped. Run mpqueue doctor."
       - alert: MpqueueItemsDropped
         expr: increase(mpqueue_items_dropped_total[10m]) > 0
         labels:

@@ -51,6 +51,8 @@ class State(NamedTuple):
         offered_seq: The sequence number of that record.
         offered_time: The latest `enqueued_at` of any record sent.
         receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
+        rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
+            The acks of all earlier items that the sink accepted are durable.
     """
 
     queue: str
@@ -65,6 +67,7 @@ class State(NamedTuple):
     offered_seq: int = 0
     offered_time: float = 0.0
     receipt: int = 0
+    rejected: int = 0
 
     @property
     def offered(self) -> Offset:

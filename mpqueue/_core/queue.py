@@ -10,6 +10,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Literal, Self, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
@@ -352,14 +353,14 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self._immediate_shutdown = True
 
     def full(self) -> bool:
-        """Return whether `capacity`, `max_bytes` or `max_segments` leaves no space for an item.
+        """Return whether `capacity`, `max_bytes`, `max_segments` or the disk leaves no space.
 
         The result is only advisory. It assumes an item of the average size of the unacked items.
         For `max_segments`, it assumes the average size of all items put, if that is larger.
         """
         now, options = self._stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
-        if sizing.is_full(free, backlog, depth):
+        if sizing.is_full(min(free, self._free_on_disk(now, options)), backlog, depth):
             return True
         # A few small, slow items can keep every segment in use, so they are not a fair sample.
         average = sizing.average_frame(backlog, depth)
@@ -371,6 +372,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return bool(depth and limited_by_segments) and sizing.is_full(
             free, now["enqueued_bytes"], now["enqueued_items"]
         )
+
+    def _free_on_disk(self, now: dict[str, Any], options: Options) -> int:
+        allocated, kept = now["allocated_free_bytes"], now["kept_segments"]
+        return sizing.free_on_disk(self.path, options.segment_size, allocated, kept)
 
     def _exhausted(self) -> bool:
         return sizing.is_full(self._stats()["free_bytes"], 0, 0)
@@ -521,7 +526,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     def stats(self) -> Stats:
         """Return the current statistics or, after close(), those from the start of that call."""
-        return stats_from_native(self._stats())
+        now = self._stats()
+        with suppress(Closed):
+            free = min(now["free_bytes"], self._free_on_disk(now, self.options))
+            now = {**now, "free_bytes": free}
+        return stats_from_native(now)
 
     def members(self) -> list[Member]:
         """Return the entries of the member table, which lists up to `max_members` handles."""

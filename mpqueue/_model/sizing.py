@@ -4,6 +4,8 @@ The functions take options in their stored form, in which 0 means no limit. Valu
 range are left for the C extension to report.
 """
 
+import contextlib
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -87,6 +89,23 @@ def check(options: Mapping[str, Any]) -> None:
         f"max_bytes is {max_bytes}, but max_segments={count} and segment_size={size} hold only "
         f"{segment_capacity(size, count)} bytes; {remedy}"
     )
+
+
+def free_on_disk(path: str | os.PathLike[str], segment_size: int, allocated: int, kept: int) -> int:
+    """Return the frame bytes that a queue can still store before the disk refuses a segment.
+
+    Args:
+        path: The queue directory. If it cannot be examined, the disk is assumed to be unlimited.
+        segment_size: The queue's option.
+        allocated: The unused bytes in the last segment and the prepared one.
+        kept: The number of empty segments that are kept for reuse.
+    """
+    with contextlib.suppress(OSError):
+        disk = os.statvfs(path)
+        if disk.f_blocks:
+            segments = kept + disk.f_bavail * disk.f_frsize // segment_size
+            return allocated + segments * (segment_size - SEGMENT_FIRST)
+    return 1 << 62
 
 
 def is_full(free_bytes: int, backlog_bytes: int, depth: int) -> bool:

@@ -69,7 +69,7 @@ class Stats:
         lock_waits: Counter of sleeps while waiting for the header lock.
         lock_wait_max_seconds: The longest wait for the header lock.
         waits: Counter of sleeps for any reason. A long wait consists of several sleeps.
-        full: Counter of puts that found the queue full, whether or not they then waited.
+        full: Counter of puts that found the queue or the disk full, even if they then waited.
         depth: The number of unsettled items, which equals `len(q)`.
         backlog_bytes: The frame bytes of unsettled items.
         ready_items: The number of items that are ready for delivery.
@@ -95,8 +95,8 @@ class Stats:
             and the space in `max_segments` segments. An item larger than a segment gets its own
             file and can exceed this value.
         free_bytes: The frame bytes that can still be put before `capacity`, `max_bytes` or
-            `max_segments` is reached, assuming items of the backlog's average size. A segment is
-            in use until all of its items are settled. Free disk space is not considered.
+            `max_segments` is reached or the disk is full, assuming items of the backlog's average
+            size. A segment is in use until all of its items are settled.
         segments_made: Counter of segment files created.
         segments_reused: Counter of segment files reused.
         segments_removed: Counter of segment files deleted.

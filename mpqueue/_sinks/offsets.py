@@ -4,6 +4,8 @@ I1  An offset is the (epoch, sequence number) of the frame that currently stores
     are unique. A moved item keeps its id but gets a new offset.
 I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed items are delivered
     out of order, so it moves them to the tail of the queue, where they get new offsets.
+I3  A rejected item stays in the queue until there is space for its dead letter, and later items
+    overtake it. `Sequencer.in_order` never returns it, because it would be acked as already sent.
 """
 
 from __future__ import annotations
@@ -95,7 +97,10 @@ class Sequencer:
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
         self._progress = True  # Whether an item was passed on or moved since await_postponed().
-        self._warned = False
+        self._warned: set[str] = set()
+        self._reasons: dict[int, str] = {}  # The rejected items that await dead-lettering.
+        self.rejected_up_to = 0
+        """Every unsettled item up to this sequence number was rejected in an earlier run."""
 
     def resume_after(self, last: Offset | None) -> None:
         """Record the sink's last offset. No item may be in flight."""
@@ -103,6 +108,8 @@ class Sequencer:
 
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
         """Return the reserved items that can be sent now, and return the others to the queue."""
+        if self._reasons or self.rejected_up_to:
+            items = [item for item in items if not self._retry_rejected(item)]
         if any(map(_EXTENSION, items)) and any(map(_is_delayed, items)):
             items = [item for item in items if self._admit(item)]
         elif items:
@@ -121,7 +128,9 @@ class Sequencer:
                 # There is no space for the move. Unless a later item has been sent, send this one
                 # from its current position. A duplicate is better than a queue that never drains.
                 if offset <= self._last:
-                    self._postpone(item, error)
+                    self._postpone(
+                        item, error, "delayed items are due, but are waiting for space to be moved"
+                    )
                     return False
             else:
                 self._progress = True
@@ -129,12 +138,32 @@ class Sequencer:
         self._last = max(self._last, offset)
         return True
 
-    def _postpone(self, item: Item[Any], error: Full | NoSpace) -> None:
+    def reject(self, item: Item[Any], reason: str) -> bool:
+        """Dead-letter an item. If there is no space for that, postpone it and return False."""
+        try:
+            item.dead_letter(reason)
+        except (Full, NoSpace) as error:
+            self._reasons[item.seq] = reason
+            self._postpone(item, error, "rejected items are waiting for space to be dead-lettered")
+            return False
+        self._reasons.pop(item.seq, None)
+        self._progress = True
+        return True
+
+    def _retry_rejected(self, item: Item[Any]) -> bool:
+        """Return whether an item was rejected earlier, and if so, try to dead-letter it again."""
+        reason = self._reasons.get(item.seq)
+        if reason is None and (item.seq > self.rejected_up_to or _is_delayed(item)):
+            return False
+        self.reject(item, reason or "rejected by the sink")
+        return True
+
+    def _postpone(self, item: Item[Any], error: Full | NoSpace, problem: str) -> None:
         item._unreserve(_FULL_RETRY_S)
         self._no_space = error
-        if not self._warned:
-            self._warned = True
-            self._warn(f"delayed items are due, but are waiting for space to be moved: {error}")
+        if problem not in self._warned:
+            self._warned.add(problem)
+            self._warn(f"{problem}: {error}")
 
     def await_postponed(self) -> bool:
         """Wait until the items that were postponed for lack of space are ready again.

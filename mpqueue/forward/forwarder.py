@@ -23,7 +23,7 @@ from operator import attrgetter, itemgetter
 from typing import Any
 
 from mpqueue import _native
-from mpqueue._core.consumer import Consumer
+from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import State, StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.offset import Offset
@@ -155,7 +155,8 @@ class Forwarder:
             SinkUnavailable: The sink was unavailable for longer than `retry_timeout`.
             SinkRefused: The sink is misconfigured or does not match this queue.
             SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
-            Full, NoSpace: `once` is set, and there is no space to move a delayed item that is due.
+            Full, NoSpace: `once` is set, and all other items have been sent, but there is no space
+                to move a delayed item that is due or to dead-letter a rejected item.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
@@ -164,6 +165,7 @@ class Forwarder:
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
             confirmed = StateFile(self._queue)
+            sequencer.rejected_up_to = confirmed.state.rejected
             dead_before = self._queue.stats().dead_items - self.dead
             try:
                 while True:
@@ -225,7 +227,7 @@ class Forwarder:
                 self._warn(str(error))
                 continue
             if batch is not None:
-                self._deliver(feed.consumer, confirmed, batch)
+                self._deliver(feed, confirmed, batch)
                 continue
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
             if self._queue.stats().poisoned:
@@ -262,8 +264,8 @@ class Forwarder:
 
     # ---- Sending a batch
 
-    def _deliver(self, consumer: Consumer[Any], confirmed: StateFile, batch: Batch) -> None:
-        items, records = batch
+    def _deliver(self, feed: Feed, confirmed: StateFile, batch: Batch) -> None:
+        consumer, (items, records) = feed.consumer, batch
         done = bisect_right(records, self._last, key=itemgetter(0))
         if done:
             reconcile.check_skipped(self._queue, records[:done], confirmed.state)
@@ -283,12 +285,21 @@ class Forwarder:
                     done += accepted
                     consumer.ack_up_to(items[done - 1].seq + 1)
                 else:
-                    items[done].dead_letter(self._refusal)
-                    self.dead += 1
+                    self._reject(feed, confirmed, items[done])
                     done += 1
         except SinkUnavailable:
             self._writes_failing = True
             raise
+
+    def _reject(self, feed: Feed, confirmed: StateFile, item: Item[Any]) -> None:
+        if feed.sequencer.reject(item, self._refusal):
+            self.dead += 1
+            return
+        # Later items will overtake this one. Record that, so that the next run does not conclude
+        # from the sink offset that this item was sent.
+        feed.consumer.checkpoint()
+        confirmed.save(confirmed.state._replace(rejected=max(confirmed.state.rejected, item.seq)))
+        confirmed.sync()
 
     def _write(self, records: Sequence[Record]) -> int:
         """Write records to the sink, and return the number that it accepted.

@@ -29,6 +29,7 @@ from mpqueue.logging import record as records
 POLL_S = 0.1  # How often an idle listener checks for a stop request.
 PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
 PAUSE_MAX_S = 5.0
+_NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Database drivers (PEP 249) and network clients share these names but no base class.
@@ -261,11 +262,16 @@ class QueueListener(logging.handlers.QueueListener):
         return any(map(_may_be_outage, self._emit(probe, set(written))))
 
     def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
-        """Dead-letter a record and report it. Returns False if it could not be moved."""
+        """Dead-letter a record and report it. Returns False if the record is still in flight."""
         # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
         try:
             item.dead_letter(reason)
+        except (mpqueue.Full, mpqueue.NoSpace):
+            # Write the later records first. Acking them may free the space.
+            item._unreserve(_NO_SPACE_RETRY_S)
+            self._previous_failed = True
+            return True
         except (mpqueue.MpqueueError, OSError):
             return False
         self.dead_lettered += 1

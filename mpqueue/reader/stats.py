@@ -114,7 +114,10 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "segments": len(live) + values["held_segments"],
         "kept_segments": len(kept),
         "capacity_bytes": min(values["max_bytes"] or capacity, capacity),
-        "free_bytes": min(free_bytes_by_limit(control, backlog, depth).values()),
+        "free_bytes": min(
+            *free_bytes_by_limit(control, backlog, depth).values(),
+            sizing.free_on_disk(view.path, values["segment_size"], _allocated(control), len(kept)),
+        ),
         "disk_bytes": _disk_bytes(view.path),
         "read_seq": max(consumer["window_start"], gauges["read_seq"]),
         "reserved_items": gauges["reserved_items"],
@@ -134,7 +137,7 @@ def read_floor(view: Inspection) -> int:
 
 
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
-    """Return the space that each limit leaves, by option name. `Stats.free_bytes` is the least."""
+    """Return the space that each option leaves, by option name. The disk may leave less."""
     values = control.values
     # Estimate the frame size from the backlog. For an empty queue, use the lifetime average, so
     # that the free space does not change abruptly when the queue drains.
@@ -146,6 +149,17 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
     if values["max_bytes"]:
         free["max_bytes"] = max(0, values["max_bytes"] - backlog)
     return {**free, "max_segments": _free_in_segments(control, average)}
+
+
+def _allocated(control: Control) -> int:
+    """Return the unused bytes in the last segment and the prepared one."""
+    tail, offset = layout.position_parts(control.tail["position"])
+    used = {tail: offset, tail + 1: layout.SEGMENT_FIRST}
+    return sum(
+        max(0, (size & ~_CORRUPT) - used[generation])
+        for generation, size in _ring(control, range(tail, tail + 2), layout.RING_PREPARED)
+        if used[generation] >= layout.SEGMENT_FIRST
+    )
 
 
 def _free_in_segments(control: Control, average: int) -> int:

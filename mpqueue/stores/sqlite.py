@@ -74,6 +74,8 @@ def _connect(path: str, handles: list[Any]) -> None:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
     handles.append(writer := _Connection(path))
     writer.execute("PRAGMA journal_mode = WAL")
+    # Some builds zero every freed page by default, so a delete would need as much space as a put.
+    writer.execute("PRAGMA secure_delete = FAST")
     writer.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE}")
     handles.append(_Connection(path))
     handles.append(_keep_shared_lock(path, _SHARED_BYTES))

@@ -151,3 +151,30 @@ def test_a_full_disk(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mpqueue.Queue(spool).close()
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, *[0] * 7)))
     assert "free at least 16" in _blocked(spool)
+
+
+def test_a_batch_that_exceeds_the_remaining_capacity(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=100) as q:
+        q.put_many([b"x"] * 40)
+        with pytest.raises(mpqueue.Full):
+            q.put_many([b"x"] * 70, timeout=0.001)
+        assert "remaining capacity of 60 items" in _blocked(spool)
+        assert "max_segments" not in _blocked(spool)
+        _apply_remedy(spool)
+        q.put_many([b"x"] * 70, timeout=0)
+
+
+def test_an_item_that_is_retried_forever(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put(b"bad")
+        for _ in range(10):
+            c.reserve().nack(0)
+        (text,) = (entry.text for entry in doctor.examine(str(spool)) if entry.topic == "retries")
+        assert main(shlex.split(re.findall("`(.*?)`", text)[0])[1:]) == 0
+        assert (c.reserve(0), len(q.dead)) == (None, 1)
+
+
+def test_delayed_items_do_not_need_a_consumer(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"x", delay=3600)
+    assert "consumer" not in {entry.topic for entry in doctor.examine(str(spool))}

@@ -181,7 +181,11 @@ class _ItemWriter:
                 if self._policy == "stop":
                     return failure
                 if self._policy == "dead":
-                    item.dead_letter("cannot be decoded")
+                    try:
+                        item.dead_letter("cannot be decoded")
+                    except (mpqueue.Full, mpqueue.NoSpace) as error:
+                        output.report(f"item {item.id} stays queued: {error}")
+                        self._kept.append(item)
                 elif self._policy == "skip":
                     item.ack()
                 else:

@@ -162,13 +162,16 @@ def _write(
         for item in items:
             position = offsets.of(item)
             try:
+                # Decode first, because later items may have overtaken an undecodable one.
+                text = line(item)
                 if not file.contains(position):
-                    entries.append((position, line(item)))
+                    entries.append((position, text))
                     times[position] = item.enqueued_at
                 done.append(item)
             except CodecError:
-                item.dead_letter("cannot be decoded")
-                output.report(f"item {item.id} cannot be decoded and was dead-lettered")
+                moved = sequencer.reject(item, "cannot be decoded")
+                outcome = "was dead-lettered" if moved else "stays queued"
+                output.report(f"item {item.id} cannot be decoded and {outcome}")
         file.write(entries, times)
         consumer.ack_many(done)
     except BaseException:

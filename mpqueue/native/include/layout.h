@@ -644,6 +644,9 @@ struct mpq_control {
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
+    /* The size of the segment that a put last failed to allocate on disk, or 0 if a put has
+     * allocated one since. It is only used for diagnosis. */
+    _Atomic uint64_t refused_bytes;
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;

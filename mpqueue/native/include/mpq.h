@@ -599,6 +599,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     /* The time since the oldest unsettled item became ready, or 0. Delayed items are ignored. */
     uint64_t oldest_age_ns;
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
+    uint64_t allocated_free_bytes; /* unused space in the last segment and the prepared one */
     uint64_t oldest_generation, tail_generation;
     uint64_t segments_made, segments_reused, segments_removed, unreclaimed;
     uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];

@@ -235,6 +235,16 @@ static mpq_status prepare_for_copies(struct mpq_queue *queue, const struct mpq_i
                : status;
 }
 
+/* Records whether a put could allocate its segment, so that monitoring shows a full disk. */
+static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64_t bytes,
+                              bool counted_full)
+{
+    if (status == MPQ_OK || status == MPQ_NO_SPACE)
+        mpq_store(queue->control->refused_bytes, status == MPQ_OK ? 0 : bytes);
+    if (status == MPQ_NO_SPACE && !counted_full)
+        atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
+}
+
 static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *items,
                             uint32_t count, struct mpq_dedup_batch *keyed,
                             enum mpq_claim_kind claim_kind, const struct mpq_call *call,
@@ -263,6 +273,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                          : mpq_segment_prepare(queue, attempt.claim.need_generation,
                                                attempt.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
+            if (claim_kind == MPQ_CLAIM_PUT)
+                record_allocation(queue, status, attempt.claim.need_bytes, counted_full);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
             /* The new high-water mark is computed from the tail and can never be lowered, so verify
              * the tail's checksum first. */

@@ -47,6 +47,7 @@ static const struct field stats_fields[] = {
     STAT(disk_bytes),
     STAT(capacity_bytes),
     STAT(free_bytes),
+    STAT(allocated_free_bytes),
     STAT(oldest_generation),
     STAT(tail_generation),
     STAT(segments_made),

@@ -106,6 +106,19 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
     return bytes + unused * mpq_max64(queue->segment_size - MPQ_SEGMENT_FIRST, average);
 }
 
+static uint64_t allocated_free_bytes(struct mpq_queue *queue, uint64_t tail)
+{
+    const uint64_t last = MPQ_POSITION_GEN(tail), offset = MPQ_POSITION_OFF(tail);
+    uint64_t bytes = 0;
+    for (uint64_t generation = last; generation <= last + 1; generation++) {
+        const uint64_t used = generation == last ? offset : MPQ_SEGMENT_FIRST;
+        if (used >= MPQ_SEGMENT_FIRST && mpq_ring_ready(queue, generation))
+            bytes += difference(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT,
+                                used);
+    }
+    return bytes;
+}
+
 static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_t window_position,
                        uint64_t tail)
 {
@@ -120,6 +133,7 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
     stats->capacity_bytes =
         (uint64_t)(mpq_load(control->max_segments) - 1) * (queue->segment_size - MPQ_SEGMENT_FIRST);
     stats->free_bytes = free_in_segments(queue, window_position, tail, average);
+    stats->allocated_free_bytes = allocated_free_bytes(queue, tail);
     if (max_bytes != 0) {
         stats->capacity_bytes = mpq_min64(stats->capacity_bytes, max_bytes);
         stats->free_bytes =

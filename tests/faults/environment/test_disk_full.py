@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.cli import main
+from mpqueue.reader.stats import read_stats
 from rig import Child, drain, fingerprint, run, small_ext4, tmpfs
 
 SIZE = 12 << 20
@@ -446,3 +448,32 @@ with mpqueue.Queue(args[0], segment_size=1 << 20, keep_segments=0) as q, q.consu
 """,
         disk / "spool",
     )
+
+
+def test_full_and_the_statistics_consider_the_disk(disk: Path) -> None:
+    with mpqueue.Queue(disk / "spool", segment_size=1 << 20, durability="none") as q:
+        assert q.stats().free_bytes < SIZE
+        while not q.full():
+            q.put(bytes(50_000))
+        with mpqueue.inspect(q.path) as view:
+            assert read_stats(view).free_bytes == q.stats().free_bytes
+        with pytest.raises(mpqueue.NoSpace):
+            for _ in range(2):  # The end of a segment can make the estimate one item too low.
+                q.put(bytes(50_000))
+        assert q.stats().full == 1
+        q.purge()
+        assert not q.full()
+    mpqueue.destroy(disk / "spool")
+
+
+def test_doctor_reports_a_put_that_is_too_large_for_the_disk(disk: Path) -> None:
+    (disk / "filler").write_bytes(bytes(SIZE // 2))
+    with mpqueue.Queue(disk / "spool", segment_size=1 << 16) as q:
+        assert main(["doctor", q.path]) == 0
+        with pytest.raises(mpqueue.NoSpace):
+            q.put(bytes(SIZE // 2))
+        assert main(["doctor", q.path]) == 6
+        (disk / "filler").unlink()
+        assert main(["doctor", q.path]) == 0
+        q.put(bytes(SIZE // 2))
+    mpqueue.destroy(disk / "spool")

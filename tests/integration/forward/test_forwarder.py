@@ -571,3 +571,30 @@ def test_an_item_that_cannot_be_dead_lettered_is_sent_in_order(open_queue: OpenQ
         c.reserve().nack()
     run(q, sink)
     assert (sink.bodies(), len(q)) == ([b"no space", b"later"], 0)
+
+
+class PickySink(MemorySink):
+    def write(self, batch: Sequence[forward.Record]) -> int:
+        if batch[0].body == b"bad":
+            raise forward.RecordRefused("bad")
+        return super().write(batch[:1])
+
+
+def test_a_rejected_item_waits_for_space_while_later_items_are_sent(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(offsets, "_FULL_RETRY_S", 0.001)
+    q, sink = open_queue(), PickySink()
+    q.put(b"first")
+    with q.consumer() as c:
+        c.reserve().dead_letter("first")
+    assert main(["set", f"{q.path}/dead", "capacity=1"]) == 0
+    for _ in range(2):  # The second run must not ack the rejected item as already sent.
+        q.put_many([b"a", b"bad", b"b"])
+        with pytest.raises(mpqueue.Full):
+            run(q, sink, batch=2)
+    assert (sink.bodies(), len(q)) == ([b"a", b"b"] * 2, 2)
+    assert main(["set", f"{q.path}/dead", "capacity=10"]) == 0
+    run(q, sink)
+    assert [letter.body for letter in q.dead] == [b"first", b"bad", b"bad"]
+    assert (len(sink.records), len(q)) == (4, 0)

@@ -8,6 +8,7 @@ import resource
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,6 +40,8 @@ _LIMITATIONS = {
     "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
 }
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
+_MANY_ATTEMPTS = 10
+_RETRY_SAMPLE = 100  # The number of oldest items whose attempts are checked.
 _MAX_AGE_S = 300
 """The age of the oldest item, in seconds, above which `doctor` warns about the backlog.
 
@@ -104,6 +107,7 @@ def examine(path: str) -> Iterator[Advice]:
         yield from _members(view)
         yield from _history(view)
         yield from _backlog(view, report)
+        yield from _retries(view)
         yield from _disk_space(view)
         yield from _dead_letters(view)
     yield from _files(report)
@@ -282,7 +286,7 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         text = f"puts are refused; run {blockage.command(view, 'seal', '--undo')} to allow them"
         yield Advice("warning", "sealed", text)
     consumers = [member for member in view.members if member.alive and member.role == "consumer"]
-    if counts.ready and not consumers:
+    if (counts.ready if now is None else now.ready_items) and not consumers:
         text = "items are waiting, but no consumer is attached; start one"
         yield Advice("warning", "consumer", text)
     for consumer in consumers:
@@ -309,6 +313,20 @@ def _is_sparse(view: Inspection, generation: int) -> bool:
             return segment.roll is None or not segment.roll.trimmed_bytes
     except FileNotFoundError:
         return False
+
+
+def _retries(view: Inspection) -> Iterator[Advice]:
+    if view.options["max_attempts"]:
+        return
+    oldest = islice(view.items(), _RETRY_SAMPLE)
+    if failing := [(item.seq, item.attempts) for item in oldest if item.attempts >= _MANY_ATTEMPTS]:
+        remedy = blockage.command(view, "set", f"max_attempts={_MANY_ATTEMPTS}")
+        text = (
+            f"item {failing[0][0]} has failed or crashed the consumer in {failing[0][1]} attempts "
+            f"and will be retried forever, which delays other items; run {remedy} to dead-letter "
+            "such items"
+        )
+        yield Advice("warning", "retries", text)
 
 
 def _disk_space(view: Inspection) -> Iterator[Advice]:

@@ -63,10 +63,16 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     if reached:
         text = f"puts are refused because the queue has reached {' and '.join(reached)}"
     elif refused:
-        reached = [min(free.keys() - {"capacity"}, key=free.__getitem__)]
+        # The size of the refused put is unknown, so raise every limit that is nearly as close.
+        reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
+        if free.get("capacity") == min(free.values()):
+            left = f"capacity of {count(options['capacity'] - depth, 'item')}"
+            # A single large item may have been refused, which only a limit in bytes can do.
+            in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
+            if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
+                reached.append(in_bytes)
         text = f"a put was refused because it did not fit in the remaining {left}"
-        reached += ["capacity"] if free.get("capacity") == min(free.values()) else []
     else:
         return
     used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
@@ -146,8 +152,15 @@ def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> l
 def _disk(view: Inspection, now: Stats | None) -> Iterator[str]:
     disk = os.statvfs(view.path)
     free, needed = disk.f_bavail * disk.f_frsize, view.options["segment_size"]
+    control = view.source.control
+    refused = 0 if control is None else control.values["refused_bytes"]
     if disk.f_flag & os.ST_RDONLY:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
+    elif refused > max(free, needed):
+        yield (
+            f"a put was refused because it needs {output.human_bytes(refused)} of disk space and "
+            f"{output.human_bytes(free)} is free; free more space, or put smaller items"
+        )
     elif free < needed:
         text = (
             f"the disk has {output.human_bytes(free)} free, so puts fail when they need a new "
