@@ -75,7 +75,8 @@ class Reserve:
             store: The store, which is read to tell new items from rewritten ones.
             ops: The operations that `write` applies.
             write: Commits `ops`, or raises NoSpace and writes nothing.
-            reusable: Returns the unused bytes within the database's own files.
+            reusable: Returns the unused bytes within the database's own files. It may first
+                return unused space to the filesystem.
 
         Raises:
             NoSpace: The disk is full. Nothing was written.
@@ -98,7 +99,9 @@ class Reserve:
             try:
                 return write()
             except NoSpace:
-                if (_adds_items(store, ops) and not fits_in_files(step)) or not self.release(step):
+                if _adds_items(store, ops) and not fits_in_files(step):
+                    return write()  # reusable() may have returned space to the filesystem.
+                if not self.release(step):
                     raise
                 step *= 2
 

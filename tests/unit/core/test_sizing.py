@@ -54,7 +54,7 @@ def test_a_small_queue_takes_little_disk_space(spool: Path) -> None:
 def test_documented_sizes(spool: Path, max_bytes: int, size: int, count: int) -> None:
     with mpqueue.Queue(spool, max_bytes=max_bytes) as q:
         assert (q.options.segment_size, q.options.max_segments) == (size, count)
-        assert q.stats().capacity_bytes == q.stats().free_bytes == max_bytes
+        assert q.stats().capacity_bytes == q._stats()["free_bytes"] == max_bytes
 
 
 def test_derived_options_hold_max_bytes() -> None:

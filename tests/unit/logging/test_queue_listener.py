@@ -530,3 +530,18 @@ def test_a_returned_coroutine_stops_the_listener(
         pass
     assert len(q) == 1
     assert isinstance(raised[0], TypeError) and "is asynchronous" in str(raised[0])
+
+
+def test_a_record_that_cannot_be_dead_lettered_does_not_block_others(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put(b"first")
+    with q.consumer() as c:
+        c.reserve().dead_letter("first")
+    with mpqueue.Queue(Path(q.path, "dead")) as letters:
+        letters.set_options(capacity=1)
+    handler = Collector(ValueError(), ValueError())
+    _log(q, "bad", "good")
+    with QueueListener(q, handler, max_attempts=2):
+        for _ in range(3):
+            assert handler.emitted.acquire(timeout=30)
+    assert (handler.got, len(q), len(q.dead)) == (["good"], 1, 1)
