@@ -102,10 +102,11 @@ def test_guarantees_hold_after_a_crash_at_any_commit(
 
     left = store.survivor(lost)
     last_kept_commit = len(store.log) - lost
-    again = StoreQueue(left, durability=durability)
     # Advance the clock past the backoff, so that delayed items are delivered too.
     later = time.time_ns() + 3600 * 10**9
-    with mock.patch("time.time_ns", return_value=later), again.consumer() as consumer:
+    with mock.patch("time.time_ns", return_value=later):
+        again = StoreQueue(left, durability=durability)
+    with again.consumer() as consumer:
         found = [item.body for item in consumer.drain(ack="on_read")]
     dead = [letter.body for letter in again.dead]
     present = found + dead
@@ -189,10 +190,11 @@ def test_crash_with_concurrent_producers_loses_nothing(durability: Any, dies_at:
     queue.close()
     for thread in threads:
         thread.join()
-    again = StoreQueue(store.survivor(0))
     # Advance the clock past the backoff, so that delayed items are delivered too.
     later = time.time_ns() + 3600 * 10**9
-    with mock.patch("time.time_ns", return_value=later), again.consumer() as consumer:
+    with mock.patch("time.time_ns", return_value=later):
+        again = StoreQueue(store.survivor(0))
+    with again.consumer() as consumer:
         found = {item.body for item in consumer.drain(ack="on_read")}
     assert accepted - doubtful <= found
     assert found.isdisjoint(acked)
