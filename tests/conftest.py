@@ -52,9 +52,9 @@ def _track_semaphores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None
     from_subprocesses = tmp_path_factory.mktemp("semaphores")
     ensure = semaphore.ensure
 
-    def record(name: str, mode: int, directory: str) -> bool:
+    def record(name: str, directory: str) -> bool:
         names.add(name)
-        return ensure(name, mode, directory)
+        return ensure(name, directory)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(semaphore, "ensure", record)

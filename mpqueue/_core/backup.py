@@ -198,7 +198,7 @@ class _Snapshot:
 
     @property
     def owner(self) -> os.stat_result:
-        """The stat result of the original `meta`, whose owner and group the copy gets."""
+        """The stat result of the original `meta`, whose owner and mode the copy gets."""
         return (self._directory / "meta").stat()
 
     def write(self, target: Path, with_forward_state: bool) -> None:
@@ -271,8 +271,7 @@ class _Snapshot:
     def _file(self, path: Path) -> Iterator[int]:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         with descriptors.closing(os.open(path, flags, 0o600)) as descriptor:
-            descriptors.inherit_owner(descriptor, self.owner)
-            os.fchmod(descriptor, self._meta.options["mode"])
+            descriptors.inherit_access(descriptor, self.owner)
             yield descriptor
             os.fsync(descriptor)
 

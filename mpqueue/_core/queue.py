@@ -254,7 +254,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if _is_dead_letter_queue(self.path):
             self._open_semaphore(None, 0, 0)
             return
-        self._has_semaphore = semaphore.ensure(name, stored["file_mode"], self.path)
+        self._has_semaphore = semaphore.ensure(name, self.path)
         self._open_semaphore(name if self._has_semaphore else None, *semaphore.identity(name))
 
     def _check_stored_codec(self, path: bytes) -> None:

@@ -44,7 +44,7 @@ def _file(name: str) -> str:
     return ""
 
 
-def _set_mode(name: str, mode: int, directory: str) -> None:
+def _set_mode(name: str, meta: os.stat_result) -> None:
     """Give the semaphore the queue's mode, owner and group. Only its creator can do so."""
     path = _file(name)
     if not path:
@@ -52,21 +52,23 @@ def _set_mode(name: str, mode: int, directory: str) -> None:
     with descriptors.closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as fd:
         found = os.fstat(fd)
         if found.st_uid == os.geteuid():
-            os.fchmod(fd, mode)
-            meta = os.stat(os.path.join(directory, "meta"))
+            os.fchmod(fd, meta.st_mode & 0o666 | 0o600)
             if (found.st_uid, found.st_gid) != (meta.st_uid, meta.st_gid):
                 descriptors.inherit_owner(fd, meta)
 
 
-def ensure(name: str, mode: int, directory: str) -> bool:
+def ensure(name: str, directory: str) -> bool:
     """Create the semaphore if it is missing, and return whether it is usable.
 
     Only the first failure in a process is logged.
     """
     global _warned
     try:
-        posix_ipc.Semaphore(name, posix_ipc.O_CREAT, mode=mode, initial_value=0).close()
-        _set_mode(name, mode, directory)
+        meta = os.stat(os.path.join(directory, "meta"))
+        posix_ipc.Semaphore(
+            name, posix_ipc.O_CREAT, mode=meta.st_mode & 0o666 | 0o600, initial_value=0
+        ).close()
+        _set_mode(name, meta)
     except Exception as error:  # The queue works without a semaphore.
         if not _warned:
             _warned = True

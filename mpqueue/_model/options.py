@@ -70,7 +70,8 @@ class Options:
         codec: The name of the codec that encodes items, at most 31 ASCII characters. See
             `mpqueue.codecs`. Fixed at creation. Default "bytes" (no encoding).
         mode: The permission bits of the files, which must let the owner read and write. The
-            directory gets the matching execute bits. Fixed at creation. Default 0o600.
+            directory gets the matching execute bits. Default 0o600. The option applies at
+            creation. To change the permissions later, use `chmod -R`.
     """
 
     __module__ = "mpqueue"
@@ -214,7 +215,9 @@ def warn_if_ignored(path: str, given: Mapping[str, Any], stored: Mapping[str, An
     if tunable := [_assignment(name, given[name]) for name in names if name not in _FIXED]:
         command = shlex.join(["mpqueue", "set", path, *tunable])
         message += f"; to change the queue, call set_options() or run `{command}`"
-    if fixed := [name for name in names if name in _FIXED]:
+    if "mode" in names:
+        message += "; to change the mode, use chmod -R"
+    if fixed := [name for name in names if name in _FIXED and name != "mode"]:
         message += f"; to change {', '.join(fixed)}, create another queue"
     log.warn_caller(message)
 

@@ -17,6 +17,7 @@ I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if t
 
 Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
 renames F to F.1. An interrupted rotation leaves an unused name, which the next rotation fills.
+A new F gets the mode, owner and group of the previous one, and a new F.mark gets those of F.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power failure may lose or duplicate entries.
@@ -75,6 +76,7 @@ class RotatingFile:
         synced: bool,
         max_bytes: int | None = None,
         backups: int | None = None,
+        private: bool = False,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -85,6 +87,7 @@ class RotatingFile:
             synced: Whether each batch is flushed to disk.
             max_bytes: Rotate before an entry that would make the file larger than this.
             backups: The number of rotated files to keep, or None to keep all.
+            private: Whether only the owner may read the file if it has no predecessor.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -96,6 +99,7 @@ class RotatingFile:
         self._synced = synced
         self._max_bytes = max_bytes
         self._backups = backups
+        self._mode = 0o600 if private else 0o666
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
@@ -114,9 +118,10 @@ class RotatingFile:
 
     def _attach(self) -> None:
         """Lock the checkpoint file, and open the data file at the checkpoint."""
+        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
-            model = os.stat(self.path) if os.path.isfile(self.path) else None
-            fd = _open_or_create(self.path + ".mark", os.O_RDWR | os.O_NOFOLLOW, model)
+            model = descriptors.stat_first(self.path, f"{self.path}.1")
+            fd = descriptors.open_or_create(self.path + ".mark", flags, model, self._mode)
         except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
             raise OSError(error.errno, error.strerror, self.path) from error
         self._sidecar = descriptors.Descriptor(fd, self.path + ".mark")
@@ -306,8 +311,12 @@ class RotatingFile:
 
     def _open(self) -> None:
         """Open or create the file at `path`, keeping its contents."""
-        previous = self._sidecar if self._file is None else self._file
-        fd = _open_or_create(self.path, os.O_RDWR | os.O_APPEND, os.fstat(previous.fileno()))
+        if self._file is not None and not self._file.closed:
+            model: os.stat_result | None = os.fstat(self._fd)
+        else:
+            model = descriptors.stat_first(f"{self.path}.1", f"{self.path}.mark")
+        flags = os.O_RDWR | os.O_APPEND | os.O_CLOEXEC
+        fd = descriptors.open_or_create(self.path, flags, model, self._mode)
         if self._file is not None:
             self._file.close()
         self._file = descriptors.Descriptor(fd, self.path)
@@ -438,20 +447,6 @@ def _is_corrupt_checkpoint(data: bytes) -> bool:
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT
-
-
-def _open_or_create(path: str, flags: int, model: os.stat_result | None) -> int:
-    """Open a file. A new file gets the owner, group and mode of `model`, if there is one."""
-    descriptors.reserve_standard_streams()
-    try:
-        fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o666 if model is None else 0o600)
-    except FileExistsError:
-        return os.open(path, flags | os.O_CREAT, 0o666)
-    if model is not None:
-        descriptors.inherit_owner(fd, model)
-        with contextlib.suppress(OSError):  # Some filesystems have no permissions.
-            os.fchmod(fd, model.st_mode & 0o666 | 0o600)
-    return fd
 
 
 def _bytes_before(fd: int, size: int) -> bytes:

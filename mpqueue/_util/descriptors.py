@@ -44,10 +44,54 @@ def reserve_standard_streams() -> None:
                 os.set_inheritable(fd, True)
 
 
+def anonymous_file(name: str) -> int:
+    """Create a file without a path, in memory if possible, and return its descriptor."""
+    if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
+        return os.memfd_create(name)
+    import tempfile
+
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
+
+
 def inherit_owner(fd: int, model: os.stat_result) -> None:
     """Give a new file the owner and group of `model`, as far as this user is allowed to."""
     with contextlib.suppress(OSError):
         os.fchown(fd, model.st_uid if os.geteuid() == 0 else -1, model.st_gid)
+
+
+def inherit_access(fd: int, model: os.stat_result) -> None:
+    """Give a new file the owner, group and mode of `model`. Its owner can always write to it."""
+    inherit_owner(fd, model)
+    mode = model.st_mode & 0o666 | 0o600
+    if os.fstat(fd).st_gid != model.st_gid:  # Another group gets only what all users get.
+        mode &= ~0o070 | mode << 3
+    with contextlib.suppress(PermissionError):  # Some filesystems have fixed permissions.
+        os.fchmod(fd, mode)
+
+
+def stat_first(*paths: str) -> os.stat_result | None:
+    """Return the status of the first of `paths` that exists, or None."""
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            return os.stat(path)
+    return None
+
+
+def open_or_create(path: str, flags: int, model: os.stat_result | None, mode: int) -> int:
+    """Open a file. A new file gets the access of `model`, or without one, `mode` less the umask."""
+    reserve_standard_streams()
+    try:
+        fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, mode if model is None else 0o600)
+    except FileExistsError:
+        return os.open(path, flags)
+    try:
+        if model is not None:
+            inherit_access(fd, model)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
 
 
 def open_like(path: str, model: str) -> Descriptor:
@@ -61,8 +105,7 @@ def open_like(path: str, model: str) -> Descriptor:
         temporary = os.path.join(os.path.dirname(path), f"making-{os.urandom(8).hex()}")
         fd = os.open(temporary, flags | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            inherit_owner(fd, found)
-            os.fchmod(fd, found.st_mode & 0o666)
+            inherit_access(fd, found)
             with contextlib.suppress(FileExistsError):
                 os.link(temporary, path, follow_symlinks=False)
         finally:

@@ -92,3 +92,14 @@ def test_get_keeps_its_leases_while_the_reader_is_slow(spool: Path) -> None:
             time.sleep(0.3)
             assert get.stdout.read() == b"job\n"
         assert (get.returncode, len(queue)) == (0, 0)
+
+
+def test_a_replaced_file_keeps_its_mode_and_owner(tmp_path: Path) -> None:
+    path = tmp_path / "out"
+    path.touch(0o600)
+    if os.geteuid() == 0:
+        os.chown(path, 65534, 65534)
+    before = path.stat()
+    output.replace_file(str(path), "text")
+    after = path.stat()
+    assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)

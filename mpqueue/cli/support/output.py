@@ -67,6 +67,7 @@ def replace_file(path: str, text: str) -> None:
     # Import these modules lazily to keep startup fast, because few subcommands write files.
     import tempfile
 
+    from mpqueue._util import descriptors
     from mpqueue.reader.segment import refuse_queue_file
 
     refuse_queue_file(path)
@@ -83,7 +84,10 @@ def replace_file(path: str, text: str) -> None:
         descriptor, temporary = tempfile.mkstemp(".tmp", f".{name}.", directory or ".")
         try:
             with open(descriptor, "w", encoding="utf-8") as file:
-                os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
+                if previous := descriptors.stat_first(path):
+                    descriptors.inherit_access(descriptor, previous)
+                else:
+                    os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
                 file.write(text)
             os.replace(temporary, path)
         except BaseException:

@@ -109,7 +109,8 @@ static const char *remedy_for(int os_errno)
     case EACCES:
     case EPERM:
         return "; this user may not write to the queue. Check the owner and mode of the directory "
-               "and its files (see `mpqueue init --mode`)";
+               "and its files. To share the queue with a group, use `chgrp -R` and `chmod -R "
+               "g+rwX`";
     case EROFS: return "; only inspect(), peek and export work on a read-only filesystem";
     case EMFILE: return "; raise the open file limit (ulimit -n) or close other files";
     case ENFILE: return "; close other files or raise the system-wide limit (fs.file-max)";

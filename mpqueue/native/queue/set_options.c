@@ -55,11 +55,16 @@ mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                            const struct mpq_options *options, const struct mpq_call *call,
                            struct mpq_error *error)
 {
-    const uint32_t fixed = MPQ_GIVEN_SEGMENT_SIZE | MPQ_GIVEN_MAX_MEMBERS | MPQ_GIVEN_CODEC |
-                           MPQ_GIVEN_MODE | MPQ_GIVEN_KEY_WINDOW;
+    if ((given & MPQ_GIVEN_MODE) != 0)
+        return mpq_fail(error, MPQ_INVALID,
+                        "%s: the mode option is fixed when a queue is created; use `chmod -R` on "
+                        "the directory instead, and new files will get the same permissions",
+                        queue->path);
+    const uint32_t fixed =
+        MPQ_GIVEN_SEGMENT_SIZE | MPQ_GIVEN_MAX_MEMBERS | MPQ_GIVEN_CODEC | MPQ_GIVEN_KEY_WINDOW;
     if ((given & fixed) != 0)
         return mpq_fail(error, MPQ_INVALID,
-                        "%s: segment_size, max_members, key_window, codec and mode are "
+                        "%s: segment_size, max_members, key_window and codec are "
                         "fixed when a queue is created; create another queue to change them",
                         queue->path);
     mpq_status status = mpq_enter(queue, call, error);

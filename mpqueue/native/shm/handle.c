@@ -90,3 +90,11 @@ int mpq_meta_fd(struct mpq_queue *queue)
 {
     return mpq_file_fd(queue, &queue->meta_file, "meta");
 }
+
+mode_t mpq_file_mode(struct mpq_queue *queue)
+{
+    struct stat meta;
+    if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &meta) != 0)
+        return queue->initial_options.file_mode;
+    return (meta.st_mode & 0666) | 0600;
+}

@@ -67,7 +67,6 @@ struct mpq_queue {
      * be used to test any lock, including those of this handle. */
     struct mpq_descriptor meta_file;
     uint64_t meta_inode, meta_device;
-    uint32_t meta_mode; /* the permissions of the meta file when the handle was opened */
     uint8_t uuid[16]; /* the UUID in the file headers, which a backup shares with its source */
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count;
@@ -149,14 +148,9 @@ void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta
 
 void mpq_event_post(struct mpq_queue *queue, uint32_t event);
 
-/* Returns the mode for a new file. If chmod has let a group use the queue, new files keep that
- * permission. Otherwise the files that one user creates would lock the other users out. */
-static inline uint32_t mpq_file_mode(const struct mpq_queue *queue)
-{
-    const uint32_t group = S_IRGRP | S_IWGRP, others = S_IROTH | S_IWOTH;
-    return queue->initial_options.file_mode | ((queue->meta_mode & group) == group ? group : 0) |
-           ((queue->meta_mode & others) == others ? others : 0);
-}
+/* Returns the permission bits for a new file. They are copied from the meta file, so that the
+ * effect of `chmod -R` on a queue is permanent. */
+mode_t mpq_file_mode(struct mpq_queue *queue);
 
 static inline bool mpq_forked(const struct mpq_queue *queue)
 {

@@ -127,7 +127,9 @@ def test_options_fixed_at_creation_cannot_be_set(queue_path: Path) -> None:
         for name in ("segment_size", "max_members", "mode"):
             with pytest.raises(ValueError, match=name) as refused:
                 q.set_options(**{name: OTHER[name]})
-            assert_message(refused.value, queue_path, "another queue")
+            assert_message(
+                refused.value, queue_path, "chmod" if name == "mode" else "another queue"
+            )
         q.set_options(capacity=101)
         with pytest.raises(ValueError, match="max_segments"):
             q.set_options(max_segments=1)

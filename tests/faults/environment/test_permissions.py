@@ -317,13 +317,28 @@ def test_a_kill_before_any_chmod_does_not_lock_out_the_other_user(spool: Path) -
     assert call > 8
 
 
-def test_new_files_stay_shared_after_chmod(spool: Path) -> None:
-    mpqueue.Queue(spool, segment_size=65536).close()
-    for path in spool.iterdir():
-        path.chmod(0o664)
-    existing = {path.stat().st_ino for path in spool.iterdir()}
-    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+@pytest.mark.parametrize(("before", "after"), [(0o600, 0o664), (0o666, 0o600)])
+def test_an_open_handle_follows_chmod(tmp_path: Path, before: int, after: int) -> None:
+    with mpqueue.Queue(tmp_path / "q", segment_size=65536, mode=before) as queue:
+        for path in (tmp_path / "q").iterdir():
+            path.chmod(after)
         queue.put_many([bytes(30_000)] * 5, atomic=False)
-        consumer.reserve().dead_letter()
-    files = [path.stat() for path in spool.rglob("*") if path.is_file()]
-    assert {file.st_mode & 0o777 for file in files if file.st_ino not in existing} == {0o660}
+        with queue.consumer() as consumer:
+            consumer.reserve().dead_letter()
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert {path.stat().st_mode & 0o666 for path in files} == {after}
+    mpqueue.destroy(tmp_path / "q")
+
+
+def test_an_existing_queue_can_be_shared_with_chmod(spool: Path, tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    home.chmod(0o750)
+    path = home / "spool"
+    run(USER, path, NOBODY, 0o600, "creates")
+    subprocess.run(["chmod", "-R", "g+rwX", path], check=True)
+    for turn, user in enumerate((NOBODY - 1, NOBODY), 1):
+        assert run(USER, path, user, 0o600, "works") == [f"19 {turn}"]
+    mpqueue.backup(path, home / "copy")
+    assert {file.stat().st_mode & 0o666 for file in home.rglob("*")} == {0o660}

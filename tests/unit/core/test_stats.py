@@ -652,8 +652,8 @@ def test_semaphore_removed_during_open_is_logged_once(
     """The semaphore is created but disappears before the C extension opens it."""
     ensure = semaphore.ensure
 
-    def ensure_and_lose(name: str, mode: int, directory: str) -> bool:
-        return ensure(name, mode, directory) and semaphore.unlink(name)
+    def ensure_and_lose(name: str, directory: str) -> bool:
+        return ensure(name, directory) and semaphore.unlink(name)
 
     monkeypatch.setattr(semaphore, "ensure", ensure_and_lose)
     q = open_queue(durability="none")

@@ -17,6 +17,7 @@ import pytest
 from disk import Disk, SimulatedCrash
 from mpqueue._sinks import rotating_file
 from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._util import descriptors
 
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 SEEDS = 6 if PROOF else 1
@@ -94,6 +95,7 @@ def _crash_at_every_step(
                 place.mkdir()
                 disk, source = Disk(place), Source()
                 monkeypatch.setattr(rotating_file, "os", disk)
+                monkeypatch.setattr(descriptors, "os", disk)
                 died = 0
                 for step in (at, rng.randint(1, 30)):
                     disk.arm(step, mode)
@@ -258,6 +260,7 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
     """The unsynced run's lines and acks may be durable even if its offsets are lost or torn."""
     disk = Disk(tmp_path)
     monkeypatch.setattr(rotating_file, "os", disk)
+    monkeypatch.setattr(descriptors, "os", disk)
     path = disk.directory / "out"
     with _open(path, synced=True) as file:
         file.write([((1, 1), b"first\n")])
@@ -350,8 +353,20 @@ def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.Mo
     assert path.read_bytes() == b"first\nsecond line\n"
 
 
-def test_new_files_keep_the_mode_of_the_log(tmp_path: Path) -> None:
-    (tmp_path / "out").touch(0o600)
-    with _open(tmp_path / "out", max_bytes=8) as file:
-        file.write([((1, seq), b"entry\n") for seq in (1, 2, 3)])
-    assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("out*")] == [0o600] * 4
+@pytest.mark.parametrize("moved", ["never", "while open", "while closed"])
+def test_new_files_keep_the_mode_and_owner(tmp_path: Path, moved: str) -> None:
+    path = tmp_path / "out"
+    path.touch()
+    path.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(path, 65534, 65533)
+    before = path.stat()
+    for number in (1, 3):
+        with RotatingFile(path, "queue", synced=False, max_bytes=1) as file:
+            if moved == "while open":
+                path.rename(tmp_path / f"moved-{number}")
+            file.write([((1, number), b"a\n"), ((1, number + 1), b"b\n")])
+        if moved == "while closed":
+            path.rename(tmp_path / f"moved-{number}")
+    found = {(each.st_mode, each.st_uid, each.st_gid) for each in map(os.stat, tmp_path.iterdir())}
+    assert found == {(before.st_mode, before.st_uid, before.st_gid)}
