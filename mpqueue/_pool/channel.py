@@ -31,6 +31,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Literal, NamedTuple
 
 from mpqueue._pool.job import JobRecord
+from mpqueue._util import descriptors
 
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
@@ -103,7 +104,9 @@ class Channel:
             # Clear any default socket timeout, which would make recv() wait despite MSG_DONTWAIT.
             end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
-        self.worker_end = WorkerEnd(tokens, Connection(os.memfd_create("mpqueue-jobs")), lifeline)
+        self.worker_end = WorkerEnd(
+            tokens, Connection(descriptors.anonymous_file("mpqueue-jobs")), lifeline
+        )
         self._received = b""
         _channels.add(self)
 

@@ -212,3 +212,10 @@ def test_a_failed_start_charges_no_item(rig: Rig, options: dict[str, Any], messa
 def test_invalid_arguments_are_named(rig: Rig, options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(options))):
         rig.run(**options)
+
+
+def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    rig.put("ok")
+    rig.run()
+    assert rig.attempts() == {0: [1]}

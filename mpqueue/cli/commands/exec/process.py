@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import mpqueue
 from mpqueue._pool.supervisor import Child
+from mpqueue._util import descriptors
 from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
@@ -74,7 +75,7 @@ class Command(Child):
         try:
             # Pass the input in an in-memory file, because writing to a pipe would block the
             # supervisor if the command did not read its stdin.
-            with open(os.memfd_create("mpqueue-item"), "wb") as stdin:
+            with open(descriptors.anonymous_file("mpqueue-item"), "wb") as stdin:
                 stdin.write(body)
                 stdin.seek(0)
                 self._process = subprocess.Popen(
