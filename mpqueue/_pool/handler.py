@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._pool import job, worker_exit
+from mpqueue._pool import job, output
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue.exceptions import Reject, Retry
@@ -39,12 +39,19 @@ class Application:
     initargs: tuple[Any, ...]
 
 
-def main(application: Application, end: WorkerEnd, forked: bool) -> None:
-    """Load the application, and then run jobs until the supervisor says to quit."""
+def main(application: Application, end: WorkerEnd, method: str, inherited: output.Files) -> None:
+    """Run a worker that the start method `method` created, and that shares `inherited` files."""
     end.die_with_supervisor()
+    if method == "fork":
+        output.after_fork()
     _configure_process(end)
-    orderly_exit = worker_exit.orderly() if forked else contextlib.nullcontext()
-    with orderly_exit, contextlib.closing(_Caller()) as caller:
+    _serve(application, end, inherited)
+    output.finalize(inherited)
+
+
+def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
+    """Load the application, and then run jobs until the supervisor says to quit."""
+    with contextlib.closing(_Caller()) as caller:
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.
@@ -58,10 +65,11 @@ def main(application: Application, end: WorkerEnd, forked: bool) -> None:
             cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
+        files = inherited + output.regular_files()
         end.send(Report("ready"))
         pid = os.getpid()
         try:
-            _run_jobs(end, application.queue._bound_codec, handler, caller)
+            _run_jobs(end, application.queue._bound_codec, handler, caller, files)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -73,7 +81,9 @@ def main(application: Application, end: WorkerEnd, forked: bool) -> None:
                 os._exit(1)
 
 
-def _run_jobs(end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _Caller) -> None:
+def _run_jobs(
+    end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _Caller, files: output.Files
+) -> None:
     pid = os.getpid()
     for position, record in end.jobs():
         value = record[0]
@@ -90,6 +100,7 @@ def _run_jobs(end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _
         try:
             if (result := handler(value)) is not None:
                 caller.finish(result)
+            output.flush(files)
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
@@ -204,8 +215,7 @@ def _configure_process(end: WorkerEnd) -> None:
             os.dup2(null.fileno(), 0)
     faulthandler.enable(2)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # Flush every line, so that a crash cannot discard the output of jobs that were already
-        # acked.
+        # Flush every line, so that the output of a running or crashed job is visible.
         sys.stdout.reconfigure(line_buffering=True)
 
 

@@ -145,7 +145,8 @@ class Scheduler(Supervisor):
                 self._recall(worker)
             if worker.idle and worker.tasks_left <= 0:
                 worker.quit(QUIT_SECONDS)
-            elif now >= worker.quit_by:
+            elif now >= worker.quit_by and not worker.canceled:
+                self._report_slow_exit(worker)
                 worker.canceled = True
                 worker.signal(signal.SIGKILL)
         # Start one process per step, so that deadlines are met while many are being replaced.
@@ -222,6 +223,13 @@ class Scheduler(Supervisor):
             elif not (worker.ready or self.stopping):
                 self._start_failed(code, cause)
 
+    def _report_slow_exit(self, worker: Worker) -> None:
+        if not (worker.canceled or worker.has_exited()):
+            self.monitor.report(
+                f"worker {worker.pid} is being killed because it did not exit within "
+                f"{QUIT_SECONDS:g} seconds; check its threads and atexit functions"
+            )
+
     def _start_failed(self, code: int, cause: str) -> None:
         # Replace a worker that received SIGKILL or SIGTERM, because the signal may be unrelated to
         # the application. Stop the pool after any other exit, or if workers are killed repeatedly,
@@ -243,7 +251,11 @@ class Scheduler(Supervisor):
         try:
             while waiting := [each for each in self._workers if each.quit_by < math.inf]:
                 until = max(worker.quit_by for worker in waiting)
-                if self.shutdown.immediate or time.monotonic() >= until:
+                if self.shutdown.immediate:
+                    break
+                if time.monotonic() >= until:
+                    for worker in waiting:
+                        self._report_slow_exit(worker)
                     break
                 self.sleep(until)
                 for worker in list(self._workers):

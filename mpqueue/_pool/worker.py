@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from mpqueue._core.consumer import Item
-from mpqueue._pool import handler, worker_exit
+from mpqueue._pool import handler, output
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 
@@ -26,9 +26,8 @@ class Worker(Child):
         self.channel = Channel()
         try:
             method = context.get_start_method()
-            if method == "fork":
-                worker_exit.flush_files()
-            arguments = (application, self.channel.worker_end, method != "spawn")
+            inherited = output.before_fork() if method == "fork" else []
+            arguments = (application, self.channel.worker_end, method, inherited)
             self._process = context.Process(target=handler.main, args=arguments)
             self._process.start()
         except BaseException:
