@@ -1,15 +1,15 @@
 """A listener thread that passes queued records to handlers and acks them once they are written.
 
 A record is acked when every handler has accepted it and flushed without an error. Handlers swallow
-errors in `handleError`, so the listener wraps that method while it runs. A record that fails stays
-reserved and is retried on the handlers that failed. This preserves the order, and an outage does
-not count toward the queue's `max_attempts`.
+errors in `handleError`, so the `watch` module detects them. A record that fails stays reserved and
+is retried on the handlers that failed. This preserves the order, and an outage does not count
+toward the queue's `max_attempts`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
-import functools
 import inspect
 import logging
 import logging.handlers
@@ -18,13 +18,14 @@ import select
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Self
 
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._util.backoff import Backoff
 from mpqueue.logging import record as records
+from mpqueue.logging import watch
 
 POLL_S = 0.1  # How often an idle listener checks for a stop request.
 PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
@@ -34,18 +35,6 @@ _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 # Database drivers (PEP 249) and network clients share these names but no base class.
 _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
-_WRITING_METHODS = ("handle", "emit", "flush")
-
-
-class _AsynchronousMethod(TypeError):
-    """A handler's method returned a coroutine, which the listener cannot await."""
-
-    def __init__(self, owner: object, name: str) -> None:
-        super().__init__(
-            f"{type(owner).__name__}.{name}() is asynchronous, but logging never awaits it; the "
-            "records stay queued. Define it with `def`, and wait for the coroutine there, for "
-            "example with asyncio.run()"
-        )
 
 
 class QueueListener(logging.handlers.QueueListener):
@@ -62,7 +51,8 @@ class QueueListener(logging.handlers.QueueListener):
 
     Args:
         queue: An open queue, or a path that `start()` opens and `stop()` closes.
-        *handlers: The handlers that receive the records.
+        *handlers: The handlers or loggers that receive the records. If one passes a record on to
+            other handlers, the record is acked only after those have written it.
         respect_handler_level: Skip a handler for records below its level.
         max_attempts: The number of attempts before an unwritable record is dead-lettered.
 
@@ -106,10 +96,10 @@ class QueueListener(logging.handlers.QueueListener):
             raise RuntimeError("the listener is already started; call stop() first")
         if not self.handlers and type(self) is QueueListener:
             raise ValueError("the listener would discard every record; pass at least one handler")
-        for owner in (self, *_with_targets(self.handlers)):
-            for name in _WRITING_METHODS:
+        for owner in (self, *self.handlers, *watch.with_targets(self.handlers)):
+            for name in watch.WRITING_METHODS:
                 if inspect.iscoroutinefunction(getattr(owner, name, None)):
-                    raise _AsynchronousMethod(owner, name)
+                    raise watch.AsynchronousMethod(owner, name)
         self._opened: mpqueue.Queue | None = None
         queue: Any = self.queue
         if not isinstance(queue, mpqueue.Queue):
@@ -125,8 +115,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._is_greenlet = monkey is not None and monkey.is_module_patched("threading")
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
-        self._written: set[int] = set()  # Indexes of the handlers that wrote the current record.
-        self._errors: list[BaseException] = []
+        self._watch = watch.Watch()
         self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
@@ -171,16 +160,9 @@ class QueueListener(logging.handlers.QueueListener):
 
     def _monitor(self) -> None:
         """Run the thread. A queue error ends it and is reported by `threading.excepthook`."""
-        watched = self._watch()
-        try:
-            with self._consumer:
-                while self._step():
-                    pass
-        finally:
-            for handler, name, wrapper, previous in watched:
-                if vars(handler).get(name) is wrapper:
-                    del vars(handler)[name]
-                    vars(handler).update(previous)
+        with contextlib.closing(self._watch), self._consumer:
+            while self._step():
+                pass
 
     def _step(self) -> bool:
         """Handle at most one record. Return False if the thread must stop."""
@@ -286,20 +268,20 @@ class QueueListener(logging.handlers.QueueListener):
         return True
 
     def _emit(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
-        """Pass a record to the handlers whose indexes are not in `written`, and return the errors.
+        """Pass a record to the handlers whose id() is not in `written`, and return the errors.
 
-        The index of each handler that succeeds is added to `written`.
+        Each handler that succeeds is added to `written`.
         """
-        self._written = written
-        self._errors = []
-        try:
-            self._call(self, "handle", self.handle, record)
-        except Exception as error:  # Raised by prepare() or by an overridden handle().
-            self._errors.append(error)
-        for failure in self._errors:
-            if isinstance(failure, _AsynchronousMethod):
+        with self._watch.attempt(self.handlers, record, written) as attempt:
+            try:
+                handle: Callable[..., object] = self.handle
+                attempt.check(self, "handle", handle(record))
+            except Exception as error:  # Raised by prepare() or by an overridden handle().
+                attempt.errors.append(error)
+        for failure in attempt.errors:
+            if isinstance(failure, watch.AsynchronousMethod):
                 raise failure  # Stop, because every record would otherwise be dead-lettered.
-        return self._errors
+        return attempt.errors
 
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to each handler that has not yet written it, and flush that handler.
@@ -310,125 +292,12 @@ class QueueListener(logging.handlers.QueueListener):
             record: A record that was read from the queue.
         """
         record = self.prepare(record)
-        for number, handler in enumerate(self.handlers):
-            if number in self._written:
-                continue
-            if self.respect_handler_level and record.levelno < handler.level:
-                continue
-            before = len(self._errors)
-            try:
-                emitted = handler.handle(record)
-                if hasattr(handler, "flush"):  # Any object with handle() may be a handler.
-                    handler.flush()
-                if emitted and len(self._errors) == before and _has_discarded(handler, record):
-                    raise ConnectionError(f"{handler!r} is closed or has no destination")
-            except Exception as error:
-                if isinstance(handler, logging.Handler):
-                    handler.handleError(record)
-                else:
-                    self._errors.append(error)
-            if len(self._errors) == before:
-                self._written.add(number)
-
-    # ---- Handler errors
-
-    def _watch(self) -> list[tuple[logging.Handler, str, object, dict[str, Any]]]:
-        """Wrap the handler methods that would hide a failed write, so that the listener sees it.
-
-        A handler may pass the record on to another handler or to a logger, so the errors of those
-        handlers count too if they occur in the listener's thread.
-        """
-        watched: list[tuple[logging.Handler, str, object, dict[str, Any]]] = []
-        direct = _with_targets((self, *self.handlers))
-        for handler in _with_targets([*direct, *_handlers_of_loggers()]):
-            wrappers: dict[str, Callable[..., object]] = {"handleError": self._failed}
-            if any(handler is each for each in direct):
-                for name in _WRITING_METHODS:
-                    wrappers[name] = functools.partial(self._call, handler, name)
-                if isinstance(handler, logging.handlers.HTTPHandler):
-                    wrappers["getConnection"] = _checked_connection
-            own = vars(handler)
-            for name, wrapper in wrappers.items():
-                previous = {name: own[name]} if name in own else {}
-                own[name] = functools.partial(wrapper, getattr(handler, name))
-                watched.append((handler, name, own[name], previous))
-        return watched
-
-    def _call(
-        self, owner: object, name: str, method: Callable[..., object], /, *args: Any, **kwargs: Any
-    ) -> object:
-        """Call a method, and record an error if it returns a coroutine instead of writing."""
-        result = method(*args, **kwargs)
-        if inspect.iscoroutine(result) and threading.current_thread() is self._thread:
-            result.close()
-            self._errors.append(_AsynchronousMethod(owner, name))
-        return result
-
-    def _failed(
-        self, original: Callable[[logging.LogRecord], None], record: logging.LogRecord
-    ) -> None:
-        if threading.current_thread() is self._thread:
-            self._errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
-        original(record)
-
-
-def _with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
-    """Return the handlers and, recursively, the handlers in their attributes, such as `target`."""
-    found: dict[int, object] = {}
-    pending = list(handlers)
-    while pending:
-        handler = pending.pop()
-        if id(handler) not in found:
-            found[id(handler)] = handler
-            for value in [getattr(handler, "target", None), *_attributes(handler)]:
-                group: Any = value.values() if type(value) is dict else value
-                members = list(group) if type(value) in (dict, list, tuple, set) else [value]
-                pending += [each for each in members if isinstance(each, logging.Handler)]
-    return [each for each in found.values() if isinstance(each, logging.Handler)]
-
-
-def _attributes(owner: object) -> list[Any]:
-    return list(getattr(owner, "__dict__", {}).values())
-
-
-def _handlers_of_loggers() -> list[logging.Handler]:
-    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return [handler for logger in loggers for handler in getattr(logger, "handlers", ())]
+        for handler in self.handlers:
+            if not self.respect_handler_level or record.levelno >= getattr(handler, "level", 0):
+                watch.write(handler, record)
 
 
 def _may_be_outage(error: BaseException) -> bool:
     if isinstance(error, OSError):
         return error.errno != errno.EMSGSIZE
     return any(base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__)
-
-
-def _checked_connection(connect: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Return a connection that raises for an error status, which HTTPHandler would ignore."""
-    connection = connect(*args, **kwargs)
-
-    class Response(connection.response_class):  # type: ignore[misc, name-defined]
-        def begin(self) -> None:
-            super().begin()
-            if self.status >= 400:
-                raise ConnectionError(f"the server answered {self.status} {self.reason}")
-
-    connection.response_class = Response
-    return connection
-
-
-def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
-    """Return whether a standard handler is in a state where it drops records without an error.
-
-    `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
-    """
-    kind: Any = type(handler)
-    if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:
-        target = handler.target
-        return target is None or (_has_discarded(target, record) and bool(target.filter(record)))
-    if isinstance(handler, logging.FileHandler):  # In other modes, emit() reopens the file.
-        closed = handler.stream is None and getattr(handler, "_closed", False)
-        return handler.mode == "w" and closed
-    base = logging.handlers.SocketHandler
-    if not isinstance(handler, base):
-        return False
-    return kind.emit is base.emit and kind.send is base.send and not handler.sock

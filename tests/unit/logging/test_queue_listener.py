@@ -5,6 +5,7 @@ A record that can never be written is dead-lettered so that it does not block la
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import http.server
 import io
@@ -545,3 +546,41 @@ def test_a_record_that_cannot_be_dead_lettered_does_not_block_others(open_queue:
         for _ in range(3):
             assert handler.emitted.acquire(timeout=30)
     assert (handler.got, len(q), len(q.dead)) == (["good"], 1, 1)
+
+
+@pytest.mark.parametrize("route", ["logger", "object", "handler", "subclass"])
+def test_a_dispatched_record_is_acked_only_once_written(open_queue: OpenQueue, route: str) -> None:
+    """The outage outlasts max_attempts, and the working handler receives each record once."""
+    q, out = open_queue(durability="none"), logging.Logger("out")
+    working, failing = Collector(), Collector(*[OSError(errno.ENOSPC, "full")] * 7)
+    out.handlers = [working, failing]
+    methods = {"handle": lambda self, record: out.handle(record)}
+    if route == "subclass":
+        listener = type("Listener", (QueueListener,), methods)(q)
+    elif route == "handler":
+        listener = QueueListener(q, type("H", (logging.Handler,), {"emit": methods["handle"]})())
+    else:
+        listener = QueueListener(q, out if route == "logger" else type("H", (), methods)())
+    _log(q, "a", "b")
+    q.seal()
+    with listener:
+        listener._thread.join()
+    assert (working.got, failing.got, len(q), len(q.dead)) == (["a", "b"], ["a", "b"], 0, 0)
+
+
+def test_overlapping_listeners_restore_the_handlers(tmp_path: Path) -> None:
+    handler = Collector()
+    before = set(vars(handler))
+    with contextlib.ExitStack() as stack:
+        listeners = []
+        for name in "ab":
+            q = stack.enter_context(mpqueue.Queue(tmp_path / name, durability="none"))
+            listeners.append(stack.enter_context(QueueListener(q, handler)))
+            _log(q, name)
+            handler.emitted.acquire()
+        listeners[0].stop()
+        handler.failures = [OSError("down")]
+        _log(q, "c")
+        handler.emitted.acquire()
+        handler.emitted.acquire()
+    assert (handler.got, set(vars(handler))) == (["a", "b", "c"], before)
