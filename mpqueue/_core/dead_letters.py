@@ -29,6 +29,7 @@ from mpqueue._native import Item
 from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
+from mpqueue.exceptions import TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -203,6 +204,7 @@ class DeadLetters(Generic[T]):
         Raises:
             Full: The main queue had no space. Items that were already moved stay there. The other
                 errors of `Queue.put()` are also possible.
+            TooLarge: Some dead letters exceed the current size limits. All others were moved.
             ConsumerBusy: Another process is consuming or redriving the dead letters.
             ValueError: `limit` or `timeout` is negative.
         """
@@ -302,6 +304,12 @@ class DeadLetters(Generic[T]):
             finally:
                 work.release()
             consumer.checkpoint()
+        if work.too_large:
+            first, error = next(iter(work.too_large.items()))
+            raise TooLarge(
+                f"{error}. {count(work.done, 'dead letter', 'were')} moved, and "
+                f"{len(work.too_large)} could not be; the first of those has the id {first}"
+            )
         return work.done
 
     def _select(self, select: Select, end: int, maximum: int) -> array[int]:
@@ -346,6 +354,7 @@ class _Pass:
 
     def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
         self.done = 0
+        self.too_large: dict[str, str] = {}  # The error for each ID that could not be redriven.
         self._consumer = consumer
         self._target = target
         self._selected: list[Item[Any]] = []
@@ -392,6 +401,9 @@ class _Pass:
             self.done += self._ack(self._selected)
         else:
             self.done += self._move(self._selected, self._target)
+        for item in [each for each in self._duplicates if each.id in self.too_large]:
+            self._duplicates.remove(item)
+            self._consumer._redrive_skip(item)
         self._ack(self._duplicates)
 
     def _ack(self, items: list[Item[Any]]) -> int:
@@ -401,9 +413,16 @@ class _Pass:
         return number
 
     def _move(self, items: list[Item[Any]], to: _RedriveTarget) -> int:
-        moved = 0
+        moved, size = 0, _BATCH_SIZE
         while items:
-            number = self._consumer._redrive(tuple(items[:_BATCH_SIZE]), to.queue, to.timeout)
+            try:
+                number = self._consumer._redrive(tuple(items[:size]), to.queue, to.timeout)
+            except TooLarge as error:
+                if size == 1:
+                    self.too_large[items[0].id] = str(error)
+                    self._consumer._redrive_skip(items.pop(0))
+                size = 1  # Move the rest of the batch singly, to find the items that do not fit.
+                continue
             moved += number
             del items[: number or 1]  # Zero means that the first item was corrupt.
         return moved

@@ -449,3 +449,14 @@ def test_unselected_dead_letters_stay_in_place_however_many(open_queue: OpenQueu
     with q.dead.queue.consumer() as c:
         rest = [(item.seq, item.attempts) for item in c.drain(ack="on_read")]
     assert rest == [(seq, 1) for seq in range(1, 33_004) if seq != 33_002]
+
+
+def test_an_oversized_dead_letter_does_not_block_the_others(open_queue: OpenQueue) -> None:
+    q = open_queue(durability="none")
+    ids = add_dead_letters(q, b"a", bytes(1000), b"b", bytes(2000), b"c")
+    q.set_options(max_item=100)
+    with pytest.raises(mpqueue.TooLarge, match=f"3 dead letters were moved, and 2 .*{ids[1]}"):
+        q.dead.redrive()
+    assert [letter.id for letter in q.dead] == [ids[1], ids[3]]
+    with q.consumer() as c:
+        assert [item.body for item in c.drain(ack="on_read")] == [b"a", b"b", b"c"]
