@@ -83,7 +83,7 @@ class Database:
         self._closed = False
         # One lock per process ID, because a forked child could inherit a lock that is held.
         self._resuming: dict[int, threading.RLock] = {}
-        self._open(_lock_file(lock_path, 0))
+        self._open(_lock_file(lock_path, 0, descriptors.stat_first(path)))
         self._opened = os.stat(path)
 
     def _open(self, lock: descriptors.Descriptor) -> None:
@@ -110,7 +110,7 @@ class Database:
             with contextlib.suppress(OSError):
                 os.pwrite(lock.fileno(), session.token, 0)
         except BaseException:
-            for handle in session.handles:
+            for handle in reversed(session.handles):
                 handle.close()
             lock.close()
             raise
@@ -194,10 +194,12 @@ def _release(lock_path: str, session: _Session) -> None:
         del _SESSIONS[lock_path]
 
 
-def _lock_file(path: str, wait: float) -> descriptors.Descriptor:
+def _lock_file(
+    path: str, wait: float, model: os.stat_result | None = None
+) -> descriptors.Descriptor:
     """Lock the file at `path` exclusively until the returned descriptor is closed."""
-    descriptors.reserve_standard_streams()
-    descriptor = descriptors.Descriptor(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), path)
+    fd = descriptors.open_or_create(path, os.O_RDWR, model, 0o600)
+    descriptor = descriptors.Descriptor(fd, path)
     deadline = time.monotonic() + wait
     while True:
         with contextlib.suppress(BlockingIOError):

@@ -13,18 +13,17 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from mpqueue._util.descriptors import Descriptor
-from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue
+from mpqueue._util import descriptors
+from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.reserve import Reserve, disk_full
 from mpqueue.stores.session import Database
 
-# The offset and length of the bytes that every connection locks, as SQLite's file format defines.
-_SHARED_BYTES = (0x4000_0002, 510)
-_WAL_INDEX_BYTES = (128, 1)
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
 _RESERVE = 8 << 20  # A checkpoint copies about 4 MiB.
+# The file name suffix, offset and length of each range that an open SQLite connection read-locks.
+_IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
 
 
 class _Connection:
@@ -43,6 +42,50 @@ class _Connection:
     def close(self) -> None:
         with self.lock:
             self._connection.close()
+
+
+class _WalGuard:
+    """Keeps other processes from deleting or resetting the write-ahead log while it is in use.
+
+    SQLite marks a database as open with POSIX locks, which a process loses when it closes any
+    descriptor of the file, for example after copying it. Another process would then consider itself
+    the last user and delete the log. This class duplicates those locks as open file description
+    locks, which are not lost in that way.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path, self._pid = f"{path}-wal", os.getpid()
+        self._opened = descriptors.stat_first(self._path)
+        self._files: list[descriptors.Descriptor] = []
+        if self._opened is None:  # The filesystem does not support WAL mode.
+            return
+        for suffix, start, length in _IN_USE_LOCKS:
+            file = descriptors.Descriptor(os.open(path + suffix, os.O_RDONLY), path + suffix)
+            self._files.append(file)
+            _set_lock(file, fcntl.F_RDLCK, start, length)
+
+    def check_present(self) -> None:
+        """Raise QueueRemoved if the log was deleted or replaced despite the locks."""
+        with contextlib.suppress(PermissionError):  # The process has dropped its privileges.
+            found = descriptors.stat_first(self._path)
+            if self._opened and not (found and os.path.samestat(found, self._opened)):
+                raise QueueRemoved(
+                    errno.ENOENT,
+                    f"{self._path}: the write-ahead log was deleted or replaced while in use; "
+                    "nothing was written. Close the store and open it again",
+                )
+
+    def close(self) -> None:
+        for file in self._files:
+            if self._pid == os.getpid() and not (file.closed or file.lost):
+                _set_lock(file, fcntl.F_UNLCK, 0, 0)  # A forked child may share the descriptor.
+            file.close()
+
+
+def _set_lock(file: descriptors.Descriptor, kind: int, start: int, length: int) -> None:
+    fcntl.fcntl(
+        file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0)
+    )
 
 
 def _refuse_foreign(path: str) -> None:
@@ -66,7 +109,7 @@ def _refuse_foreign(path: str) -> None:
 
 
 def _connect(path: str, handles: list[Any]) -> None:
-    """Append a connection for writing and one for reading to `handles`."""
+    """Append a connection for writing, one for reading and a `_WalGuard` to `handles`."""
     _refuse_foreign(path)
     # Create the file with private permissions. O_EXCL avoids opening an existing file, because
     # closing it would drop the locks of this process's other connections.
@@ -78,20 +121,7 @@ def _connect(path: str, handles: list[Any]) -> None:
     writer.execute("PRAGMA secure_delete = FAST")
     writer.execute(f"CREATE TABLE IF NOT EXISTS {_TABLE}")
     handles.append(_Connection(path))
-    handles.append(_keep_shared_lock(path, _SHARED_BYTES))
-    handles.append(_keep_shared_lock(f"{path}-shm", _WAL_INDEX_BYTES))
-
-
-def _keep_shared_lock(path: str, region: tuple[int, int]) -> Descriptor:
-    """Duplicate one of SQLite's read locks with a lock that belongs to its own descriptor.
-
-    SQLite's locks are released when any code in this process closes the file, for example after
-    copying it. Another process would then delete the write-ahead log that the store still uses.
-    """
-    descriptor = Descriptor(os.open(path, os.O_RDONLY), path)
-    lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, *region, 0)
-    fcntl.fcntl(descriptor.fileno(), fcntl.F_OFD_SETLKW, lock)
-    return descriptor
+    handles.append(_WalGuard(path))
 
 
 class SqliteStore:
@@ -184,6 +214,7 @@ class SqliteStore:
             sqlite3.Error: The commit failed for another reason.
         """
         self._database.check_present()
+        self._database.handles()[2].check_present()
         self._reserve.commit(self, ops, partial(self._write, ops, durable), self._reusable)
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:

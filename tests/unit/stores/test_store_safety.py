@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from conftest import OpenQueue, RunPython
-from mpqueue import NoSpace, NotAQueue, OptionsMismatch, stores
+from mpqueue import NoSpace, NotAQueue, OptionsMismatch, QueueRemoved, stores
 from mpqueue.aio import AsyncQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -167,3 +167,18 @@ def test_sqlite_store_leaves_a_foreign_file_unchanged(tmp_path: Path, content: b
     with pytest.raises(NotAQueue, match="nothing was changed"):
         stores.SqliteStore(path)
     assert (list(tmp_path.iterdir()), path.read_bytes()) == ([path], before)
+
+
+def test_sqlite_refuses_puts_after_its_log_is_deleted(tmp_path: Path) -> None:
+    with closing(stores.SqliteStore(tmp_path / "jobs.db")) as store:
+        (tmp_path / "jobs.db-wal").unlink()
+        with pytest.raises(QueueRemoved, match="write-ahead log"):
+            store.commit([(b"key", b"")], True)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_lock_file_created_by_root_belongs_to_the_owner_of_the_store(tmp_path: Path) -> None:
+    (tmp_path / "jobs.db").touch()
+    os.chown(tmp_path / "jobs.db", 65534, 65534)
+    stores.SqliteStore(tmp_path / "jobs.db").close()
+    assert {file.stat().st_uid for file in tmp_path.iterdir()} == {65534}
