@@ -39,13 +39,14 @@ class Command:
             raise ValueError("the exec: URL has no command; use exec:COMMAND ARG ...")
         self.name = f"exec {_program(self._command)}"
         self._timeout_s = options.timeout_s
-        self._queue = ""
+        self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self._queue, self._confirmed = source.uuid, source.confirmed
+        self._decrypted_from = source.decrypted_from
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
@@ -54,7 +55,9 @@ class Command:
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
         while True:
-            code = self._run(b"".join(line(self._queue, record) for record in batch))
+            code = self._run(
+                b"".join(line(self._queue, each, self._decrypted_from) for each in batch)
+            )
             if code == 0:
                 self._confirmed = batch[-1].offset
                 return len(batch)

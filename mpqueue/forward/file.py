@@ -27,7 +27,7 @@ class LinesFile:
         if parts.netloc or not self._path or "\0" in self._path:
             raise ValueError(f"{url!r} does not name a local file; use file:/PATH")
         if "#" in url:
-            raise ValueError(f"{url!r}: write # as %23 in a file name")
+            raise ValueError(f"{url!r} contains '#', which would end the path; write it as %23")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):
             raise ValueError(f"{url!r}: the only options are the integers max_bytes and backups")
@@ -36,13 +36,14 @@ class LinesFile:
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._file: RotatingFile | None = None
-        self._queue = ""
+        self._queue = self._decrypted_from = ""
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
+        self._decrypted_from = source.decrypted_from
         try:
             if self._has_checkpoint():
                 if source.renamed:
@@ -72,6 +73,7 @@ class LinesFile:
             synced=True,
             max_bytes=self._max_bytes,
             backups=self._backups,
+            private=bool(self._decrypted_from),
             on_warning=self._warn,
         )
         return self._file
@@ -86,7 +88,9 @@ class LinesFile:
             if self._file is None and self._has_checkpoint():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
             file = self._file or self._open_file()
-            file.write((record.offset, line(self._queue, record)) for record in batch)
+            file.write(
+                (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
+            )
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
         return len(batch)

@@ -399,6 +399,8 @@ class Forwarder:
         """Open the sink for the queue with this UUID, and return its sink offset and receipt."""
         host, origin = socket.gethostname(), self._queue._files_uuid
         source = Source(uuid, state.name, host, state.offset, origin, state.receipt, self._renamed)
+        if self._queue._encode is not None:
+            source = source._replace(decrypted_from=self._queue.options.codec)
         descriptors.reserve_standard_streams()
         self._sink.open(source)
         self._sink_offset = self._sink.last_offset()

@@ -8,8 +8,12 @@ from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.forward.record import Record
 
 
-def line(queue: str, record: Record) -> bytes:
-    """Return a record as a newline-terminated JSON object. `queue` is the UUID used in its id."""
+def line(queue: str, record: Record, decrypted_from: str) -> bytes:
+    """Return a record as a newline-terminated JSON object.
+
+    `queue` is the UUID used in its id. A decrypted record names its codec, as in an export, so that
+    `put` and `import` do not store it unencrypted by accident.
+    """
     (epoch, seq), body, headers, enqueued_at = record
     value = {
         "id": f"{queue}:{epoch}:{seq}",
@@ -17,4 +21,6 @@ def line(queue: str, record: Record) -> bytes:
         "headers": dict(headers),
         **text_or_base64("body", body),
     }
+    if decrypted_from:
+        value["codec"] = decrypted_from
     return json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"

@@ -53,6 +53,8 @@ class Source(NamedTuple):
     """The sink's `receipt` for the confirmed record, 0 if it has none, or -1 if it was lost."""
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
+    decrypted_from: str = ""
+    """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
 
 
 class Records:

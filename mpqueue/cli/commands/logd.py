@@ -87,6 +87,7 @@ def run(args: argparse.Namespace) -> int:
                 synced=queue.options.durability in ("sync", "group"),
                 max_bytes=args.max_bytes,
                 backups=args.backups,
+                private=args.key_file is not None,
                 on_warning=output.report,
             )
         except BlockingIOError as error:

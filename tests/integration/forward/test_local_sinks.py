@@ -21,6 +21,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
+from mpqueue.forward import open_sink
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -203,3 +204,8 @@ def test_backup_takes_over_the_file_only_under_the_original_name(
     assert "or to another file" in forward_once(url, code=7)
     forward_once(f"{url}2")
     assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]
+
+
+def test_a_file_url_with_a_fragment_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="%23"):
+        open_sink(f"file:{tmp_path}/report#2.jsonl")

@@ -131,3 +131,20 @@ def test_a_forged_log_record_is_not_written(spool: Path) -> None:
     text = Path("log").read_text()
     assert "genuine" in text
     assert MARKER not in text
+
+
+def test_decrypted_files_are_private_and_marked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("keys").touch(0o600)
+    Path("keys").write_text("1 " + "ab" * 32)
+    Path("body").write_text("secret")
+    for command in ("forward q file:out --once", "logd q --file log --until-empty"):
+        for arguments in ("put q --file body", command):
+            assert main([*arguments.split(), "--key-file", "keys"]) == 0
+    assert [Path(name).stat().st_mode & 0o777 for name in ("out", "log")] == [0o600, 0o600]
+    with open("out") as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert main(["import", "plain"]) == 2
+    assert not Path("plain").exists()
