@@ -125,7 +125,7 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
                                           uint64_t bytes, const struct mpq_claim *claim,
                                           struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_COPY))
+    if (MPQ_UNLIKELY(claim->kind != MPQ_CLAIM_PUT))
         return MPQ_OK;
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
     const mpq_status status = check_capacity(queue, tail, count, bytes, error);
@@ -443,8 +443,13 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
         }
         if (status == MPQ_OK)
             status = find_position(queue, &tail, bytes, claim, entered);
-        const bool stuck = status == MPQ_AGAIN && claim->need == MPQ_NEED_SEGMENT &&
-                           entered[0] != 0 && !mpq_ring_has_space(queue, claim->need_generation);
+        if (MPQ_UNLIKELY(claim->kind == MPQ_CLAIM_ROLL) && status == MPQ_OK)
+            status = MPQ_EMPTY;
+        const bool stuck = status == MPQ_EMPTY
+                               ? entered[0] != 0
+                               : status == MPQ_AGAIN && claim->need == MPQ_NEED_SEGMENT &&
+                                     entered[0] != 0 &&
+                                     !mpq_ring_has_space(queue, claim->need_generation);
         if (stuck) {
             roll(queue, &tail, entered, now_ns);
             mpq_tail_write(queue, &tail);

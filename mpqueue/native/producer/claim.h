@@ -20,6 +20,7 @@ enum mpq_need {
 
 enum mpq_claim_kind {
     MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
+    MPQ_CLAIM_ROLL, /* Only move the tail to where the items would go, and return MPQ_EMPTY. */
     MPQ_CLAIM_COPY /* a copy of a queued item, which may use the spare segments */
 };
 

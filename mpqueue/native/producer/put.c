@@ -268,6 +268,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
+            if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment will do. */
+                attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
             status = claim_kind == MPQ_CLAIM_COPY
                          ? prepare_for_copies(queue, items, count, &attempt.claim, call, error)
                          : mpq_segment_prepare(queue, attempt.claim.need_generation,
@@ -353,6 +355,16 @@ mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *ite
     if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)
         ticket = MPQ_TICKET_OWN; /* The copy must be durable before the original is acked. */
     return mpq_put_flush(queue, ticket, &unbounded, error);
+}
+
+mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error)
+{
+    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    static const struct mpq_item_in page = {.length = MPQ_PAGE};
+    uint64_t first_seq, ticket;
+    const mpq_status status =
+        batch_put(queue, &page, 1, NULL, MPQ_CLAIM_ROLL, &nonblocking, &first_seq, &ticket, error);
+    return status == MPQ_EMPTY ? mpq_flush_now(queue, error) : status;
 }
 
 mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in *item,

@@ -9,4 +9,7 @@
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                           struct mpq_error *error);
 
+/* Moves the tail to a new segment if the current one has less than a page left, and flushes. */
+mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error);
+
 #endif

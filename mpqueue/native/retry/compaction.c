@@ -50,10 +50,19 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     return ring_short || consumer->held.disk_short ? sparsest : NULL;
 }
 
+/* Returns true if the tail's segment was made for an item larger than segment_size, and the ack
+ * window has passed all its items. The file can be reclaimed only after the tail has left it. */
+static bool must_roll(const struct mpq_consumer *consumer)
+{
+    const uint64_t position = consumer->record.window_position;
+    return MPQ_UNLIKELY(MPQ_POSITION_OFF(position) > consumer->queue->segment_size) &&
+           position == mpq_tail_position(consumer->queue->control);
+}
+
 bool mpq_compaction_due(const struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return !consumer->compacting && select_segment(consumer) != NULL &&
+    return !consumer->compacting && (must_roll(consumer) || select_segment(consumer) != NULL) &&
            mpq_now(consumer) >= consumer->compact_after_ns;
 }
 
@@ -192,6 +201,16 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
         abort_batch(consumer, copies);
 }
 
+static void roll_tail(struct mpq_consumer *consumer)
+{
+    struct mpq_error error;
+    const mpq_status status = mpq_put_roll(consumer->queue, &error);
+    mpq_mutex_lock(&consumer->mutex);
+    if (status != MPQ_OK || must_roll(consumer))
+        consumer->compact_after_ns = mpq_deadline_after(consumer, RETRY_NS);
+    mpq_mutex_unlock(&consumer->mutex);
+}
+
 bool mpq_compaction_run(struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
@@ -199,8 +218,9 @@ bool mpq_compaction_run(struct mpq_consumer *consumer)
     if (!mpq_move_begin(consumer))
         return false;
     mpq_mutex_lock(&consumer->mutex);
-    const struct mpq_held_segment *segment =
-        mpq_compaction_due(consumer) ? select_segment(consumer) : NULL;
+    const bool due = mpq_compaction_due(consumer);
+    const struct mpq_held_segment *segment = due ? select_segment(consumer) : NULL;
+    const bool roll = due && segment == NULL && must_roll(consumer);
     if (segment != NULL) {
         copies = io->alloc(io, sizeof *copies);
         consumer->compacting = copies != NULL;
@@ -218,6 +238,8 @@ bool mpq_compaction_run(struct mpq_consumer *consumer)
         consumer->compacted += BATCH_ITEMS;
         mpq_mutex_unlock(&consumer->mutex);
     }
+    if (roll)
+        roll_tail(consumer);
     mpq_move_end(consumer);
-    return copies != NULL;
+    return roll || copies != NULL;
 }

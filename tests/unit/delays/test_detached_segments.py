@@ -90,3 +90,18 @@ def test_the_first_item_of_a_segment_has_an_age_while_in_flight(open_queue: Open
         q.put(bytes(30_000))
         with c.reserve():
             assert q.stats().oldest_ready_age_seconds > 0
+
+
+@pytest.mark.parametrize("durability", ["none", "group"])
+def test_the_file_of_a_large_item_is_reclaimed_without_another_put(
+    open_queue: OpenQueue, durability: str
+) -> None:
+    q = open_queue(segment_size=SEGMENT, durability=durability)
+    with q.consumer() as c:
+        empty = q.stats().disk_bytes
+        for _ in range(2):
+            q.put(bytes(10 * SEGMENT))
+            c.take()
+            assert c.reserve(timeout=0) is None
+            c.checkpoint()
+            assert q.stats().disk_bytes <= empty + 3 * SEGMENT
