@@ -5,9 +5,12 @@
 #include "include/mpq.h"
 
 /* Returns whether `item` may follow the earlier deliveries, whose state is in *last (at first 0).
- * Items are delivered in seq order, but a compacted item may take the place of its original. */
+ * Items are delivered in seq order, but a compacted item may take the place of its original. An
+ * item that has failed twice may be overtaken (see ack/order.c). */
 static inline bool is_in_order(const struct mpq_item *item, uint64_t *last)
 {
+    if (item->attempts > 2)
+        return true;
     const bool in_place =
         item->origin_seq != 0 && item->origin_seq < item->seq && item->origin_seq >= *last;
     const uint64_t place = in_place ? item->origin_seq : item->seq;

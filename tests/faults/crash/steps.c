@@ -149,16 +149,18 @@ static uint64_t drain(struct run *run, struct mpq_consumer *consumer, uint8_t *s
     struct mpq_error error;
     const struct mpq_call call = soon();
     uint64_t delivered = 0;
-    for (bool more = true; more;) {
+    for (bool more = true;;) { /* An item that has failed twice can follow the sentinel. */
         struct mpq_item item;
         mpq_status status = mpq_reserve_try(consumer, &item, &error);
         if (status == MPQ_OK) {
             delivered++;
-            more = account(run, &item, seen);
+            more &= account(run, &item, seen);
             mpq_segment_release(item.segment);
             status = mpq_ack(consumer, item.seq, item.token, &error);
             if (status == MPQ_OK && mpq_ack_needs_sync(consumer))
                 status = mpq_consumer_sync(consumer, &error);
+        } else if (status == MPQ_EMPTY && !more) {
+            break;
         } else if (status == MPQ_EMPTY || status == MPQ_AGAIN) {
             status = mpq_reserve_wait(consumer, &call, &error);
             if (status == MPQ_TIMEOUT)
