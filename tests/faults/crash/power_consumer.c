@@ -35,6 +35,7 @@ void consumer_begin(struct run *run)
     run->has_kills = one_in(run, 2);
     run->has_moves = !run->has_dead_letters && one_in(run, 5);
     run->world->low = !run->has_dead_letters && one_in(run, 3);
+    run->has_delays |= run->world->low;
     run->moving = -1;
 }
 
@@ -268,7 +269,8 @@ void consumer_consume(struct run *run)
     uint32_t count = 0, acks = 0, bad = 0;
     if (run->has_delays && one_in(run, 10))
         run->world->clock_ns += TICK_NS;
-    if (run->world->low && one_in(run, 4)) /* At times, the disk has no room for a whole segment. */
+    /* At times, the disk has no room for a whole segment. Puts then soon fill the last one. */
+    if (run->world->low && one_in(run, run->world->max_file == 0 ? 4 : 16))
         run->world->max_file = run->world->max_file == 0 ? run->options.segment_size - 1 : 0;
     const uint32_t want = 1 + (uint32_t)(shadow_random(run->world) % 16);
     const mpq_status status = mpq_reserve_many_try(run->consumer, items, want, 0, &count, &error);
