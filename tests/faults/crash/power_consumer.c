@@ -71,7 +71,10 @@ static void note_compaction(struct run *run, bool interrupted)
     run->compactions++;
     for (uint32_t id = 0; id < run->oracle.items; id++)
         if (run->oracle.due[id] > run->world->clock_ns) {
-            run->oracle.moves[id]++;
+            /* The duplicates that earlier kills left are copied too. */
+            const unsigned moves = run->oracle.moves[id];
+            const unsigned copies = run->oracle.duplicated[id] ? moves + 1 : 1;
+            run->oracle.moves[id] = (uint8_t)(moves + copies < 200 ? moves + copies : 200);
             run->oracle.duplicated[id] |= interrupted;
         }
 }
