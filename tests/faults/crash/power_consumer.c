@@ -74,7 +74,7 @@ static void note_compaction(struct run *run, bool interrupted)
             /* The duplicates that earlier kills left are copied too. */
             const unsigned moves = run->oracle.moves[id];
             const unsigned copies = run->oracle.duplicated[id] ? moves + 1 : 1;
-            run->oracle.moves[id] = (uint8_t)(moves + copies < 200 ? moves + copies : 200);
+            run->oracle.moves[id] = moves + copies < 200 ? moves + copies : 200;
             run->oracle.duplicated[id] |= interrupted;
         }
 }

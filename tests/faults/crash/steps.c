@@ -325,6 +325,7 @@ static const struct scenario scenarios[] = {
     {"free-detached", 0, false, false, false, before_held, ack_all, op_checkpoint},
     {"trim", 2, false, false, false, before_pinned, take_held_on_full_disk, op_trim},
     {"compact", 2, false, false, false, before_sparse, child_consume, op_compact},
+    {"compact-low-disk", 2, false, false, false, before_one_sparse, fill_disk, op_compact},
     {"role-held", 2, false, false, false, before_held, child_open, op_role},
     {"role", 2, false, false, false, before_few, child_open, op_role},
     {"close", 1, false, false, false, before_few, take_all, op_close},

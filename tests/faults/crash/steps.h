@@ -99,12 +99,14 @@ void before_full_window(struct run *run);
 void before_pinned(struct run *run);
 void before_held(struct run *run);
 void before_sparse(struct run *run);
+void before_one_sparse(struct run *run);
 void before_delayed(struct run *run);
 void fill_window(void *run);
 void take_held(void *run);
 void take_until_lost(void *run);
 void op_hold(void *run);
 void take_held_on_full_disk(void *run);
+void fill_disk(void *run);
 void op_trim(void *run);
 void op_compact(void *run);
 

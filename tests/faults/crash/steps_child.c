@@ -77,7 +77,7 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     struct mpq_open_args args = {.path = run->path, .create = true, .io = &table};
     mpq_options_default(&args.options);
     args.options.segment_size = 65536;
-    args.options.max_segments = run->scenario->op == op_compact ? 6 : 12;
+    args.options.max_segments = run->scenario->before == before_sparse ? 6 : 12;
     args.options.keep_segments = 2;
     args.options.window_items = 64;
     args.options.max_members = 8;

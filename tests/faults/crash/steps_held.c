@@ -1,5 +1,6 @@
 /* steps_held.c - Scenarios with delayed and held items. The survivor advances the clock to make
  * the delayed items due. */
+#include <errno.h>
 #include <string.h>
 
 #include "log/segment.h"
@@ -28,11 +29,21 @@ static int full_statfs(mpq_io *io, int fd, struct statfs *out)
     return rc;
 }
 
+/* A full disk still has room for half a segment. */
+static int full_allocate(mpq_io *io, int fd, uint64_t bytes)
+{
+    if (!disk_is_full || bytes <= 32768)
+        return mpq_io_system.allocate(io, fd, bytes);
+    errno = ENOSPC;
+    return -1;
+}
+
 void delay_begin(struct mpq_io *table, const struct shared *shared)
 {
     clock_of = shared;
     table->wall_ns = shifted_wall;
     table->statfs = full_statfs;
+    table->allocate = full_allocate;
 }
 
 /* Adds an extension entry that delays the item by DELAY_NS. */
@@ -137,6 +148,14 @@ void before_sparse(struct run *run)
     } while (!survivor_consume(run, 0));
 }
 
+/* Leaves delayed items in a detached segment, which only a full disk makes worth compacting. */
+void before_one_sparse(struct run *run)
+{
+    put_delayed(run, 2);
+    before_pinned(run);
+    survivor_consume(run, 0);
+}
+
 static bool is_about_to_hold(const struct mpq_consumer *consumer)
 {
     return !mpq_in_window(consumer, consumer->read_seq) ||
@@ -179,6 +198,28 @@ void take_held_on_full_disk(void *argument)
 {
     disk_is_full = true;
     take_held(argument);
+}
+
+/* Fills the disk and the allocated segments, so that compaction needs a new, smaller segment. */
+void fill_disk(void *argument)
+{
+    struct run *run = argument;
+    struct mpq_error error;
+    disk_is_full = true;
+    child_consume(run);
+    for (uint32_t id = run->mine; id < run->mine + 3; id++) {
+        const uint64_t tail = mpq_tail_position(run->queue->control);
+        const uint64_t bytes = mpq_load(mpq_ring_at(run->queue, MPQ_POSITION_GEN(tail))->bytes);
+        uint64_t left = bytes - MPQ_POSITION_OFF(tail);
+        if (left < 64)
+            left = run->queue->segment_size - MPQ_SEGMENT_FIRST;
+        const mpq_status status =
+            put(run, run->queue, id, 1, (uint32_t)left - MPQ_FRAME_HEADER, &error);
+        if (status == MPQ_NO_SPACE)
+            return;
+        if (status != MPQ_OK)
+            report_failure(run, status, &error);
+    }
 }
 
 /* Detaches and trims the segment of the items in flight. */

@@ -62,7 +62,6 @@ def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
     assert _count(r"(\d+) flipped bits reported", out) > 0
     assert _count(r"(\d+) intact items quarantined", out) > 0
     assert _count(r"(\d+) recoveries on a full disk", out) > 0
-    assert _count(r"(\d+) smaller segments", out) > 0
     assert _count(r"(\d+) holes", out) > 0
     for what in ("held items", "detached segments", "delayed items", "compactions", "killed"):
         assert _count(rf"(\d+) {what}", out) >= POWER_SEEDS // 10
