@@ -54,7 +54,7 @@ class LmdbStore:
         prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
-        self._reserve = Reserve(os.path.join(self.path, "mpqueue-reserve"), _RESERVE)
+        self._reserve = Reserve(self.path, os.path.join(self.path, "mpqueue-reserve"), _RESERVE)
         self._database = Database(
             self.path,
             os.path.join(self.path, "in-use"),

@@ -11,6 +11,7 @@ import errno
 import os
 from collections.abc import Callable, Sequence
 
+from mpqueue._util import descriptors
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, Store
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
@@ -25,14 +26,15 @@ class Reserve:
     """The reserve file of a store. No descriptor is kept open, so daemonizing does not affect it.
 
     Args:
+        store: The store's file or directory, whose owner and mode the reserve file gets.
         path: The file, which the first put creates.
         size: The minimum size in bytes. The file is larger after a large put.
         to_open: The free bytes that the database needs to open.
     """
 
-    def __init__(self, path: str, size: int, to_open: int = _STEP) -> None:
+    def __init__(self, store: str, path: str, size: int, to_open: int = _STEP) -> None:
         self._path, self._base, self._to_open = path, size, to_open
-        self._size = 0
+        self._store, self._size = store, 0
 
     def free_bytes(self) -> int:
         """Return the free space on the disk, or a very large number if it is unknown."""
@@ -110,7 +112,8 @@ class Reserve:
         if size - self._size > self.free_bytes():
             return False
         try:
-            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            model = descriptors.stat_first(self._store)
+            fd = descriptors.open_or_create(self._path, os.O_WRONLY | os.O_NOFOLLOW, model, 0o600)
             try:
                 if size > self._size:
                     os.posix_fallocate(fd, 0, size)

@@ -42,7 +42,10 @@ class RocksdbStore:
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
         self._reserve = Reserve(
-            os.path.join(self.path, "mpqueue-reserve"), 3 * _WORKING_SPACE, _WORKING_SPACE
+            self.path,
+            os.path.join(self.path, "mpqueue-reserve"),
+            3 * _WORKING_SPACE,
+            _WORKING_SPACE,
         )
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         # RocksDB cannot be reopened after the process daemonizes. Its background threads do not

@@ -144,7 +144,7 @@ class SqliteStore:
         # Check the file first, so that no lock file is created next to a file that is not a store.
         if not os.path.exists(lock_path):
             _refuse_foreign(self.path)
-        self._reserve = Reserve(f"{self.path}-mpqueue-reserve", _RESERVE)
+        self._reserve = Reserve(self.path, f"{self.path}-mpqueue-reserve", _RESERVE)
         self._database = Database(self.path, lock_path, partial(_connect, self.path), self._reserve)
 
     @property

@@ -177,8 +177,9 @@ def test_sqlite_refuses_puts_after_its_log_is_deleted(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_lock_file_created_by_root_belongs_to_the_owner_of_the_store(tmp_path: Path) -> None:
+def test_files_created_by_root_belong_to_the_owner_of_the_store(tmp_path: Path) -> None:
     (tmp_path / "jobs.db").touch()
     os.chown(tmp_path / "jobs.db", 65534, 65534)
-    stores.SqliteStore(tmp_path / "jobs.db").close()
+    with closing(stores.SqliteStore(tmp_path / "jobs.db")) as store, StoreQueue(store) as q:
+        q.put(b"job")
     assert {file.stat().st_uid for file in tmp_path.iterdir()} == {65534}
