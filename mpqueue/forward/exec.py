@@ -33,6 +33,8 @@ _CANNOT_RUN = (126, 127)
 class Command:
     """A `Sink` that runs a command for each batch."""
 
+    unverified = ("whether the command works and stores its input, because it was not run",)
+
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._command = url.partition(":")[2]
         if not self._command.strip():

@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import threading
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError
@@ -58,6 +59,11 @@ _NO_OFFSET: Offset = (0, 0)
 
 class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
+
+    unverified = (
+        "when the server syncs to disk, because clients cannot read sync_interval",
+        "whether this user may publish, because only a publish would show it",
+    )
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         parts = split(url)
@@ -180,16 +186,27 @@ class NatsSubject:
         found = await self._js.stream_info(self._stream)
         config = found.config
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
-        unread = config.retention == api.RetentionPolicy.INTEREST and not found.state.consumer_count
+        if config.sealed or config.no_ack:
+            raise SinkRefused(
+                f"the stream {self._stream} is sealed or has no_ack set, so it cannot confirm "
+                "messages; use another stream"
+            )
+        unread = config.retention == api.RetentionPolicy.INTEREST and not await self._has_consumer()
         if unread and not self._options.allow_weak:
             raise SinkUnavailable(
-                f"the stream {self._stream} has interest retention but no consumers, so it would "
-                "discard messages; add a consumer, or pass --allow-weak"
+                f"the stream {self._stream} has interest retention but no consumers of "
+                f"{self._subject}, so it would discard messages; add a consumer, or pass "
+                "--allow-weak"
+            )
+        if config.storage == api.StorageType.MEMORY and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the stream {self._stream} is stored in memory, so a restart would empty it; use "
+                "file storage, or pass --allow-weak"
             )
         if (limit := _discarding_limit(config)) and not self._options.allow_weak:
             raise SinkRefused(
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
-                "configure it to discard new messages, remove the limit, or pass --allow-weak"
+                "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
         self._bounded = config.discard == api.DiscardPolicy.NEW and (
             (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
@@ -197,6 +214,17 @@ class NatsSubject:
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    async def _has_consumer(self) -> bool:
+        """Return whether the filter of any JetStream consumer matches the queue's subject."""
+        consumers: list[Any] = []
+        while page := await self._js.consumers_info(self._stream, offset=len(consumers)):
+            consumers += page
+        return any(
+            _matches(pattern, self._subject)
+            for config in (consumer.config for consumer in consumers)
+            for pattern in config.filter_subjects or [config.filter_subject or ">"]
+        )
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
@@ -399,14 +427,22 @@ class NatsSubject:
 
 
 def _discarding_limit(config: api.StreamConfig) -> str | None:
-    """Return the size limit at which the stream drops its oldest messages, if it has one."""
+    """Return the limit at which the stream drops its oldest messages, if it has one."""
     names = [] if config.discard == api.DiscardPolicy.NEW else ["max_msgs", "max_bytes"]
+    names.append("max_age")
     if not config.discard_new_per_subject:
         names.append("max_msgs_per_subject")
     for name in names:
         if (getattr(config, name) or -1) > 0:
             return f"{name}={getattr(config, name)}"
     return None
+
+
+def _matches(pattern: str, subject: str) -> bool:
+    """Return whether a subject matches a filter with the wildcards * and >."""
+    wildcards = {"*": "[^.]+", ">": ".+"}
+    tokens = (wildcards.get(token) or re.escape(token) for token in pattern.split("."))
+    return re.fullmatch(r"\.".join(tokens), subject) is not None
 
 
 def _size(record: Record) -> int:

@@ -55,6 +55,15 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
+_UNLOGGED = (
+    "SELECT oid::regclass FROM pg_class WHERE relpersistence <> 'p' "
+    "AND (oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
+    "OR oid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
+)
+_TRIGGERS = (  # The bits of tgtype select BEFORE INSERT ... FOR EACH ROW.
+    "SELECT 1 FROM pg_trigger WHERE tgtype & 7 = 7 AND (tgrelid = 'mpq_message'::regclass "
+    "OR tgrelid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
+)
 _MOVED = "another session has changed this queue's row in mpq_source"
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
@@ -97,6 +106,7 @@ class PostgresTables:
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
+        self._has_triggers = False
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
@@ -124,6 +134,18 @@ class PostgresTables:
                 if self._options.create:
                     database.create(table, f"CREATE TABLE {table} ({columns})")
             self._queue = self._claim(source)
+            self._check_tables()
+
+    def _check_tables(self) -> None:
+        """Raise if the tables cannot be written or lose their rows in a crash."""
+        execute = self._session.execute
+        execute(f"EXPLAIN INSERT INTO {_COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
+        if (unlogged := execute(_UNLOGGED).fetchone()) and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the table {unlogged[0]} is unlogged, so a crash would empty it; run ALTER TABLE "
+                f"{unlogged[0]} SET LOGGED, or pass --allow-weak"
+            )
+        self._has_triggers = bool(execute(_TRIGGERS).rowcount)
 
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""
@@ -185,6 +207,25 @@ class PostgresTables:
             self._session = None
 
     def _copy(self, offset: Offset, batch: Sequence[Record]) -> None:
+        # An explicit transaction costs two round trips, so use one only if rows can be discarded.
+        guarded = self._has_triggers and not self._options.allow_weak
+        with self._session.transaction() if guarded else contextlib.nullcontext():
+            absent = len(batch) - self._send(offset, batch)
+            if absent and guarded:
+                raise SinkRefused(
+                    f"a trigger discards rows of mpq_message ({absent} in this batch); make the "
+                    "trigger RAISE, or pass --allow-weak if it stores the rows elsewhere"
+                )
+        self._offset = offset
+        if absent and not self._warned:
+            self._warned = self._has_triggers = True
+            self._options.on_warning(
+                f"{self.name}: a trigger keeps rows out of mpq_message ({absent} so far), but they "
+                "count as sent; make the trigger RAISE unless it stores them elsewhere"
+            )
+
+    def _send(self, offset: Offset, batch: Sequence[Record]) -> int:
+        """Move the sink offset, copy the records, and return the number of rows inserted."""
         key, name = self._queue.hex.encode(), self._quoted
         move = _MOVE % (*offset, *self._offset, key, name, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY)
@@ -198,14 +239,7 @@ class PostgresTables:
             copy.write(_END)
             copy.end()
             self.prefetch()
-        absent = len(batch) - copy.wait_committed()
-        self._offset = offset
-        if absent and not self._warned:
-            self._warned = True
-            self._options.on_warning(
-                f"{self.name}: a trigger keeps rows out of mpq_message ({absent} so far), but they "
-                "count as sent; make the trigger RAISE unless it stores them elsewhere"
-            )
+        return copy.wait_committed()
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
         middle, end = _SEQ_AND_SIZE.pack, _END_OF_ROW.pack

@@ -61,6 +61,8 @@ for i = 2, #ARGV, 3 do
 end
 return (#ARGV - 1) / 3
 """
+_PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"
+"""A write that passes all of the server's checks and then fails because its id is invalid."""
 
 
 class RedisStream:
@@ -88,6 +90,7 @@ class RedisStream:
         except (TypeError, errors.RedisError) as error:
             raise ValueError(f"{self.name}: invalid URL option: {error}") from None
         self._add = self._client.register_script(_ADD)
+        self.unverified: list[str] = []
         self._warned = False
         self._key = ""
         self._last_id: bytes | str = _NO_ID
@@ -99,6 +102,7 @@ class RedisStream:
         try:
             self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             self._check_settings()
+            self._check_stream()
         except errors.RedisError as error:
             raise _sink_error(error) from error
 
@@ -139,6 +143,24 @@ class RedisStream:
         self._client.close()
         self._client.connection_pool.disconnect()
 
+    def _check_stream(self) -> None:
+        """Raise if the stream cannot be written or is set to expire."""
+        try:
+            self._client.register_script(_PROBE)(keys=[self._key])
+        except errors.ResponseError as error:
+            if "Invalid stream ID" not in str(error):
+                raise
+        try:
+            expires = self._client.pttl(self._key) >= 0
+        except errors.NoPermissionError:
+            self.unverified.append("whether the stream expires, because PTTL is not permitted")
+            return
+        if expires and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the stream has a time to live, so Redis will delete it; run PERSIST {self._key}, "
+                "or pass --allow-weak"
+            )
+
     def _check_settings(self) -> None:
         """Refuse or warn about server settings that can lose accepted entries."""
         settings: dict[str, str] = {}
@@ -156,6 +178,11 @@ class RedisStream:
         if info.get("role") == "slave":
             raise SinkUnavailable("the server is a replica; forward to the primary")
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
+        self.unverified = []
+        if not policy:
+            self.unverified.append("whether the server evicts keys, because INFO is not permitted")
+        if "appendfsync" not in settings:
+            self.unverified.append("when the server syncs to disk, because CONFIG is not permitted")
         if not policy and not self._options.allow_weak:
             raise SinkRefused(
                 "cannot read maxmemory-policy to check that the server does not evict keys; "
@@ -181,7 +208,8 @@ def _sink_error(error: Exception) -> Exception:
     if "HELLO must be called" in text:
         return SinkRefused("the server requires a password; use redis://:PASSWORD@HOST")
     refused = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
-    if isinstance(error, refused) or text.startswith(_REFUSALS):
+    denied = "ACL failure" in text or "The user executing the script" in text
+    if isinstance(error, refused) or denied or text.startswith(_REFUSALS):
         return SinkRefused(text)
     return SinkUnavailable(text)
 

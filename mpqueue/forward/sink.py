@@ -7,6 +7,7 @@ itself. A failed write may store the first records of the batch, but must not sk
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
@@ -60,7 +61,7 @@ class RecordRefused(SinkError):
 class Sink(Protocol):
     """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    A sink may define two optional attributes, `prefetch` and `receipt`.
+    A sink may define three optional attributes: `prefetch`, `receipt` and `unverified`.
 
     The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
     that function before it waits for the server.
@@ -68,6 +69,9 @@ class Sink(Protocol):
     The sink sets `receipt` to the integer position that the server assigned to the last record
     reported by `last_offset()` or `write()`. The forwarder saves the value and passes it back in
     `Source.receipt`.
+
+    `unverified` is a sequence of phrases that describe what `open()` could not check, such as
+    "when the server syncs to disk". `mpqueue forward --check` reports each of them as unknown.
     """
 
     name: str
@@ -154,7 +158,7 @@ def open_sink(
     if on_warning is not None:
         options = options._replace(on_warning=on_warning)
     scheme, colon, _ = url.partition(":")
-    if not colon:
+    if not colon or not re.fullmatch(r"[A-Za-z][A-Za-z0-9_+.-]*", scheme):  # It may be a secret.
         raise ValueError("the destination is not a URL; use a URL such as redis://HOST/0")
     if scheme in _MODULES:
         name = _MODULES[scheme]

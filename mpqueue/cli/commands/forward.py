@@ -101,7 +101,13 @@ def run(args: argparse.Namespace) -> int:
             if args.check:
                 last = forwarder.check()
                 offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
-                output.report(f"{sink.name}: OK; {offset}, {count(len(queue), 'item')} queued")
+                unverified = getattr(sink, "unverified", ())
+                status = "connected" if unverified else "OK"
+                output.report(
+                    f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued"
+                )
+                for subject in unverified:
+                    output.report(f"{sink.name}: unknown: {subject}")
                 return exit_codes.OK
             return _forward(forwarder, args.once)
         except SinkRefused as error:

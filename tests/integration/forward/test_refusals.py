@@ -44,6 +44,8 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("postgresql://me:secret%@h/db", "%25"),
         ("postgresql://me:a@secret@h/db", "%40"),
         ("host=h password=secret", "not a URL"),
+        ("secret@host:4222", "not a URL"),
+        ("password=secret host=::1", "not a URL"),
         ("redis://:secret#1@h", "%23"),
         ("redis://127.0.0.1:1?colour=red", "colour"),
         ("redis://127.0.0.1:1/orders", "must be a number"),
@@ -342,13 +344,77 @@ def test_statement_level_failure_does_not_dead_letter_items(
     assert len(q) == 1
 
 
-def test_rows_discarded_by_a_trigger_are_reported(
-    schema: Schema, forward_once: ForwardOnce
-) -> None:
+def test_trigger_that_discards_rows_is_refused(schema: Schema, forward_once: ForwardOnce) -> None:
     q, url, client = schema
     client.execute(trigger("RETURN NULL"))
     q.put_many([b"1", b"2", b"3"])
-    assert "keeps rows out of mpq_message (1 so far)" in forward_once(url)
+    assert "a trigger discards rows" in forward_once(url, code=7)
+    assert (len(q), client.execute("SELECT 1 FROM mpq_message").rowcount) == (3, 0)
+    assert "keeps rows out of mpq_message (1 so far)" in forward_once(url, "--allow-weak")
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ("ALTER TABLE mpq_message SET UNLOGGED", "mpq_message is unlogged"),
+        ("ALTER TABLE mpq_source SET UNLOGGED", "mpq_source is unlogged"),
+        ("ALTER TABLE mpq_message DROP headers", 'column "headers"'),
+        ("DROP TABLE mpq_message", "--create"),
+    ],
+)
+def test_tables_are_checked_on_every_connection(
+    schema: Schema, forward_once: ForwardOnce, change: str, why: str
+) -> None:
+    _, url, client = schema
+    client.execute(change)
+    assert why in forward_once(url, code=7)
+
+
+def test_check_reports_an_unwritable_redis_and_unknown_settings(
+    redis: Redis, q: mpqueue.Queue, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def check(code: int) -> str:
+        url = redis.url.replace("//", "//checked:secret@")
+        assert main(["forward", q.path, url, "--check"]) == code
+        text = capfd.readouterr().err
+        assert "secret" not in text
+        return text
+
+    with redis.client() as client:
+        client.execute_command("ACL SETUSER checked on >secret ~* +@all")
+        assert ": OK;" in check(0)
+        assert not client.exists(f"mpq:spool:{q.uuid}")
+        client.config_set("min-replicas-to-write", 1)
+        assert "replicas" in check(74)
+        client.config_set("min-replicas-to-write", 0)
+        client.execute_command("ACL SETUSER checked -config")
+        text = check(0)
+        assert "unknown: when the server syncs" in text and "OK" not in text
+        client.xadd(f"mpq:spool:{q.uuid}", {"d": ""}, id="0-1")
+        client.expire(f"mpq:spool:{q.uuid}", 3600)
+        assert "PERSIST" in check(7)
+        client.execute_command("ACL SETUSER checked -xadd")
+        assert "PERSIST" not in check(7)
+
+
+def test_nats_stream_that_can_drop_messages_is_refused(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    for server in run_server("nats"):
+        for config, why in (
+            ({"max_age": 3600}, "max_age"),
+            ({"storage": "memory"}, "stored in memory"),
+            ({"no_ack": True}, "no_ack"),
+        ):
+            server.call(lambda js, c=config: js.add_stream(name="s", subjects=["mpq.>"], **c))
+            assert why in forward_once(server.url, code=7)
+            server.call(lambda js: js.delete_stream("s"))
+        server.call(lambda js: js.add_stream(name="s", subjects=["mpq.>"], retention="interest"))
+        server.call(lambda js: js.add_consumer("s", durable_name="a", filter_subject="mpq.other.*"))
+        assert "no consumers" in forward_once(server.url, code=74)
+        server.call(lambda js: js.add_consumer("s", durable_name="b", filter_subject="mpq.spool.*"))
+        assert "1 sent" in forward_once(server.url)
+    q.put(b"stays")
 
 
 def test_different_row_with_the_same_offset_is_not_treated_as_a_duplicate(
