@@ -157,7 +157,9 @@ class StdlibMixin(Generic[T]):
                 called for all of them.
 
         Raises:
-            ValueError: No item is unfinished, or `value` is not an unfinished item.
+            ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
+                `value` is omitted, this thread's last get() raised an exception, and only other
+                threads have unfinished items.
             UnsettledItem: A generator yields between get() and this call. Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.

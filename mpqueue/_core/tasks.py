@@ -7,6 +7,7 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
+    A task_done() call that follows a failed get() does not count for another thread's item.
     An item whose work may have been interrupted is not acked, but join() does not wait for it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
@@ -54,7 +55,13 @@ PAUSE_MAX_SECONDS = 5.0
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
-
+NOT_ITS_OWN = (
+    "task_done() called too many times: the last get() in this thread raised an exception, and "
+    "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
+    "get() has returned, or call task_done(value) to finish an item that another thread got"
+)
+# The packages that can run unrelated calls, one after another, in the same thread.
+_RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio"}
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -75,6 +82,17 @@ def _caller() -> FrameType | None:
     return frame.f_back if frame.f_code.co_name == "get_nowait" else frame
 
 
+def _application_stack() -> set[CodeType]:
+    """Return the application's functions that are running in this thread."""
+    found = set()
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS:
+            found.add(frame.f_code)
+        frame = frame.f_back
+    return found
+
+
 def _ends_work(error: BaseException, step: int) -> bool:
     """Return whether a task_done() call reports work that `error` ended.
 
@@ -92,6 +110,11 @@ class _Delivery:
     item: Any
     thread: int  # The thread that called get().
     number: int  # The value of Tasks.delivered after this delivery.
+
+
+class _PerThread(threading.local):
+    # If the thread's last get() raised, the application's functions that were running at the time.
+    failed_get: set[CodeType] | None = None
 
 
 class _Call(NamedTuple):
@@ -175,6 +198,9 @@ class Tasks:
         # as the fields of a _Delivery. This makes processing one item at a time much faster.
         self._sole: tuple[Any, int, int] | None = None
         self._count = 0
+        # For each thread, the number of indexed deliveries that it has not reported as finished.
+        self._owed: dict[int, int] = {}
+        self._this_thread = _PerThread()
         self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
         # The threads that got an item and are not in get() now, each with the value of `delivered`
         # at that time.
@@ -225,10 +251,15 @@ class Tasks:
         """Reserve an item and return its value."""
         thread = get_ident()
         self._workers.pop(thread, None)
-        item = None if self._count or self._interrupted else self.consumer.reserve(0)
-        if item is None:
-            item = self._reserve(queue, timeout)
-        value = item.value
+        try:
+            item = None if self._count or self._interrupted else self.consumer.reserve(0)
+            if item is None:
+                item = self._reserve(queue, timeout)
+            value = item.value
+        except BaseException:
+            self._get_failed()
+            raise
+        self._this_thread.failed_get = None
         if queue._auto_ack:
             self._ack_in_get(item)
             self._workers[thread] = self.delivered
@@ -256,7 +287,28 @@ class Tasks:
                 self._interrupted.pop(item.seq, None)
         return value
 
+    def _get_failed(self) -> None:
+        # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
+        in_loop = unwinding.running_loop() is not None
+        self._this_thread.failed_get = None if in_loop else _application_stack()
+
+    def _follows_failed_get(self) -> bool:
+        """Return whether this thread has no item to finish, because its last get() raised.
+
+        The thread of an executor may run one caller's get() and then another caller's task_done().
+        The calls are therefore related only if a function of the application led to both.
+        """
+        stack = self._this_thread.failed_get
+        if not stack or get_ident() in self._owed:
+            return False
+        return not stack.isdisjoint(_application_stack())
+
+    def _reduce_owed(self, thread: int) -> None:
+        if (owed := self._owed.pop(thread, 0)) > 1:
+            self._owed[thread] = owed - 1
+
     def _index(self, delivery: _Delivery) -> None:
+        self._owed[delivery.thread] = self._owed.get(delivery.thread, 0) + 1
         self._latest[delivery.item.seq] = delivery.item
         self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
 
@@ -299,7 +351,8 @@ class Tasks:
         found = unwinding.current()
         with self._lock:
             sole = self._sole
-            if sole and found is None and (value is ... or value is sole[0].value):
+            own = sole and sole[1] == get_ident()
+            if sole and own and found is None and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
             else:
@@ -324,6 +377,8 @@ class Tasks:
         if not self._count:
             raise ValueError(TOO_MANY)
         self._index_sole()
+        if value is ... and self._follows_failed_get():
+            raise ValueError(NOT_ITS_OWN)
         if found is None or not _ends_work(found.error, -1):
             call = _Call(get_ident(), self.delivered, None)
         elif isinstance(found.error, Exception):
@@ -335,6 +390,7 @@ class Tasks:
             if not calls:
                 self._deferred_at = time.monotonic()
             calls.append(call)
+            self._reduce_owed(get_ident())
         elif call.interrupted:
             self._hold([self._remove(value)])
         elif call.failure:
@@ -352,6 +408,7 @@ class Tasks:
             calls.clear()
             self._by_value.clear()
             self._latest.clear()
+            self._owed.clear()
             self._count = 0
             self._pause_scale = 1
             if self._pause_until:
@@ -403,6 +460,7 @@ class Tasks:
         # acked, so take the first unless its lease has expired.
         delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
         same.remove(delivery)
+        self._reduce_owed(delivery.thread)
         item, seq = delivery.item, delivery.item.seq
         if self._latest.get(seq) is item:
             del self._latest[seq]

@@ -45,14 +45,20 @@ def current() -> Unwinding | None:
     return Unwinding(error, get_ident())
 
 
+def running_loop() -> Any:
+    """Return the event loop that is running in this thread, or None, without importing asyncio."""
+    asyncio: Any = sys.modules.get("asyncio")
+    return asyncio._get_running_loop() if hasattr(asyncio, "current_task") else None
+
+
 def _cancellation() -> Unwinding | None:
     """Return an asyncio cancellation that has ended the caller's work without propagating here.
 
     A worker may catch CancelledError to leave its loop, and a done callback never sees it.
     """
-    asyncio: Any = sys.modules.get("asyncio")
-    if not hasattr(asyncio, "current_task") or (loop := asyncio._get_running_loop()) is None:
+    if (loop := running_loop()) is None:
         return None
+    asyncio: Any = sys.modules["asyncio"]
     task = asyncio.current_task(loop)
     if task is None:
         return Unwinding(asyncio.CancelledError(), get_ident()) if is_shutdown(None) else None

@@ -77,6 +77,73 @@ def test_only_items_known_to_be_finished_are_acked(opener: Open, seed: int) -> N
         assert len(q) == 0
 
 
+@pytest.mark.parametrize("earlier_jobs", [0, 2])
+@pytest.mark.parametrize("sealed", [False, True])
+def test_an_idle_worker_cannot_finish_the_job_of_another(
+    opener: Open, earlier_jobs: int, sealed: bool
+) -> None:
+    def poll() -> Any:
+        with suppress(mpqueue.Empty):
+            return q.get_nowait()
+
+    def work() -> None:
+        try:
+            poll()
+        finally:
+            q.task_done()
+
+    with opener() as q, ThreadPoolExecutor(1) as idle:
+        q.put_many(jobs(1 + earlier_jobs))
+        q.get()
+        if sealed:
+            q.seal()
+        for _ in range(earlier_jobs):
+            idle.submit(work).result()
+        with pytest.raises(ValueError, match="belong to other threads"):
+            idle.submit(work).result()
+        assert (len(q), q.unfinished_tasks) == (1 + earlier_jobs, 1)
+        q.task_done()
+        assert (len(q), len(q.dead)) == (0, 0)
+
+
+def test_a_batch_that_ends_with_empty_can_be_finished(opener: Open) -> None:
+    def work() -> None:
+        batch = []
+        with suppress(mpqueue.Empty):
+            while True:
+                batch.append(q.get_nowait())
+        for _ in batch:
+            q.task_done()
+
+    with opener() as q, ThreadPoolExecutor(1) as worker:
+        q.put_many(jobs(4))
+        q.get()
+        worker.submit(work).result()
+        q.task_done()
+        assert len(q) == 0
+
+
+def test_a_thread_that_found_no_item_can_still_finish_a_hand_off(opener: Open) -> None:
+    async def wait_in_a_thread() -> None:
+        with pytest.raises(mpqueue.Empty):
+            q.get_nowait()
+        q.put(b"job")
+        await asyncio.to_thread(q.get)
+        q.task_done()
+
+    with opener() as q, ThreadPoolExecutor(1) as pool:
+        assert isinstance(pool.submit(lambda: q.get(block=False)).exception(), mpqueue.Empty)
+        q.put_many(jobs(2))
+        q.get()
+        pool.submit(lambda: q.task_done(...)).result()
+        value = pool.submit(q.get).result()
+        with pytest.raises(mpqueue.Empty):
+            q.get_nowait()
+        q.task_done(value)
+        asyncio.run(wait_in_a_thread())
+        assert len(q) == 0
+
+
 def test_values_are_matched_by_identity(opener: Open) -> None:
     with opener(codec="json") as q:
         q.put_many([None, None, [1]])
