@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import shlex
 import socket
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import pytest
 import mpqueue
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.reader import inspect
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 BODIES = [b"first", b"x" * 100_000, b"last"]  # The second item is larger than a pipe's buffer.
@@ -69,6 +71,9 @@ def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
     [
         ("--frame=u32", "import"),
         ("--null", "put --jsonl"),
+        ("--null", "put"),  # It would join the items.
+        ("--frame=u32", "put --null"),
+        ("--lines", "put --file /dev/stdin"),
         ("--jsonl", "import --skip 1"),
         ("--jsonl", "put --jsonl"),  # It would discard the deduplication key.
     ],
@@ -84,6 +89,27 @@ def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str
         with subprocess.Popen(arguments, stdout=subprocess.PIPE) as get:
             put = subprocess.run([*MPQUEUE, name, b.path, *options], stdin=get.stdout, check=False)
         assert (put.returncode, len(a), len(b)) == (2, 2, 0)
+
+
+def test_only_put_refuses_a_single_item_with_several_lines(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
+        a.put(b"one\ntwo")
+        with subprocess.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
+            put = subprocess.run([*MPQUEUE, "put", b.path], stdin=get.stdout, check=False)
+        assert (put.returncode, len(a), len(b)) == (2, 1, 0)
+        assert subprocess.check_output([*MPQUEUE, "get", a.path]) == b"one\ntwo\n"
+
+
+def test_exec_with_pipefail_keeps_an_item_if_the_filter_or_put_fails(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b", max_item=8) as b:
+        a.put_many([b"pass", b"filtered", b"passes but is too long"])
+        script = f"grep pass | {shlex.join([*MPQUEUE, 'put', str(b.path)])}"
+        command = [*MPQUEUE, "exec", a.path, "--until-empty", "--max-attempts", "1", "--"]
+        done = subprocess.run([*command, "bash", "-o", "pipefail", "-c", script], check=False)
+        assert done.returncode == 9
+        assert [item.body for item in b.consumer().drain(ack="on_read")] == [b"pass"]
+    with inspect(tmp_path / "a" / "dead") as dead:
+        assert [item.body for item in dead.items()] == [b"filtered", b"passes but is too long"]
 
 
 def test_a_killed_get_leaves_no_fragment_in_the_pipe(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import time
 
 import mpqueue
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, stdout_pipe
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, pipe_format, stdout_pipe
 from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
@@ -109,13 +109,15 @@ class _ItemWriter:
     """Writes and acks items, and records the errors that determine the exit code."""
 
     def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
-        self._separator = None if single else framing.SEPARATORS.get(form)
+        self._separator = framing.SEPARATORS.get(form)
+        self._single = single
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
         self._leased = consumer.queue.options.lease_timeout is not None
         self._uuid = consumer.queue.uuid
         self._fields = key_file.codec_field(consumer.queue.options.codec)
         self._reader = stdout_pipe.Reader()
+        self._reader.announce(form)
         self._form = form
         self._policy = policy
         # Undecodable items that --undecodable keep holds in flight until exit, so that this process
@@ -192,10 +194,13 @@ class _ItemWriter:
                     self._kept.append(item)
                 continue
             if self._separator is not None and self._separator in body:
-                return exit_codes.UsageError(
-                    f"item {item.id} contains the separator {self._separator.decode()!r} and would "
-                    "be read as several items; it stays queued. Use --jsonl or --frame u32"
-                )
+                if not self._single:
+                    return exit_codes.UsageError(
+                        f"item {item.id} contains the separator {self._separator.decode()!r} and "
+                        "would be read as several items; it stays queued. Use --jsonl or "
+                        "--frame u32"
+                    )
+                self._reader.announce(pipe_format.AMBIGUOUS)
             self._reader.make_room(len(body) + 1)
             framing.write_item(out, item, body, self._form, self._uuid, **self._fields)
             if self._reader.exists:

@@ -184,8 +184,9 @@ def run(args: argparse.Namespace) -> int:
         max_size = queue.options.max_item
         try:
             if args.file is not None:
-                with open(args.file, "rb") as file:
-                    batches = iter([[framing.Entry(file.read(max_size + 1), None, key)]])
+                with open(args.file, "rb") as file, output.attribute_errors_to(args.file):
+                    body = framing.read_whole(file.fileno(), max_size)
+                batches = iter([[framing.Entry(body, None, key)]])
             elif batches is None:
                 keyed = bool(queue.options.key_window)
                 batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from, keyed)

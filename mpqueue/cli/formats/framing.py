@@ -128,9 +128,9 @@ def read_batches(
     if form == "jsonl":
         return read_json_lines(descriptor, max_size, parse)
     if form == "u32":
-        batches = read_frames(descriptor, max_size)
+        batches = read_frames(descriptor, form, max_size)
     else:
-        batches = _read_split(descriptor, SEPARATORS[form], max_size, max_size)
+        batches = _read_split(descriptor, form, max_size, max_size)
     if key_from is None:
         return ([Entry(body, None) for body in batch] for batch in batches)
     return parse_batches(batches, lambda body: Entry(body, None, _prefix(body, key_from)))
@@ -141,7 +141,7 @@ def read_json_lines(
 ) -> Iterator[list[Entry]]:
     """Like `read_batches`, but convert each JSON object with `parse`. Blank lines are ignored."""
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
-    batches = _read_split(descriptor, b"\n", max_length, max_size, text=True)
+    batches = _read_split(descriptor, "jsonl", max_length, max_size)
     return parse_batches(batches, lambda line: parse(_parse_object(line)) if line.strip() else None)
 
 
@@ -167,11 +167,12 @@ def parse_batches(
 
 
 def _read_split(
-    descriptor: int, separator: bytes, max_length: int, max_size: int, text: bool = False
+    descriptor: int, form: str, max_length: int, max_size: int
 ) -> Iterator[list[bytes]]:
+    separator = SEPARATORS.get(form, b"\n")
     pending: list[bytes] = []
     size = 0
-    for chunk in stdin_pipe.chunks(descriptor):
+    for chunk in stdin_pipe.chunks(descriptor, form):
         first, *parts = chunk.split(separator)
         pending.append(first)
         size += len(first)
@@ -185,7 +186,7 @@ def _read_split(
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
         # Detect a binary format now. Searching it for a newline would consume all of its items.
-        if text and b"\0" in pending[-1]:
+        if form == "jsonl" and b"\0" in pending[-1]:
             raise UsageError(
                 "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "
                 "it was written, such as --frame u32"
@@ -194,10 +195,20 @@ def _read_split(
         yield [rest]
 
 
-def read_frames(descriptor: int, max_size: int) -> Iterator[list[bytes]]:
+def read_whole(descriptor: int, max_size: int) -> bytes:
+    """Read to the end of the input, or until more than `max_size` bytes have been read."""
+    body = bytearray()
+    for chunk in stdin_pipe.chunks(descriptor, "file"):
+        body += chunk
+        if len(body) > max_size:
+            break
+    return bytes(body[: max_size + 1])
+
+
+def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[bytes]]:
     """Yield the complete length-prefixed frames from each read, without their prefixes."""
     pending = bytearray()
-    for chunk in stdin_pipe.chunks(descriptor):
+    for chunk in stdin_pipe.chunks(descriptor, form):
         pending += chunk
         frames: list[bytes] = []
         offset = 0

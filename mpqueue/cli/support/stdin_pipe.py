@@ -13,6 +13,7 @@ import select
 import stat
 from collections.abc import Callable, Iterator
 
+from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
 
@@ -25,14 +26,15 @@ def is_stream(descriptor: int) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
-def chunks(descriptor: int) -> Iterator[bytes]:
-    """Yield the input as it arrives.
+def chunks(descriptor: int, form: str) -> Iterator[bytes]:
+    """Yield the input, which the caller reads as the format `form`, as it arrives.
 
     A chunk is removed from a pipe or a socket only when the next one is requested, so the caller
     must store every item that ends in the chunk before then.
 
     Raises:
-        UsageError: Another process has read a chunk in the meantime.
+        UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
+            different format to the pipe.
     """
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
@@ -44,6 +46,7 @@ def chunks(descriptor: int) -> Iterator[bytes]:
             yield from iter(lambda: os.read(descriptor, CHUNK), b"")
             return
         while chunk := peek(CHUNK):
+            pipe_format.check(descriptor, form)
             yield chunk
             # Check the data first, so that input that was never stored is not discarded.
             if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:

@@ -12,7 +12,7 @@ import sys
 import termios
 import time
 
-from mpqueue.cli.support import output
+from mpqueue.cli.support import output, pipe_format
 
 _SPIN_S = 100e-6
 _MAX_PAUSE_S = 0.02
@@ -39,6 +39,11 @@ class Reader:
         self._socket = stat.S_ISSOCK(mode)
         self._reported = False
         self.exists = self._socket or stat.S_ISFIFO(mode)
+
+    def announce(self, form: str) -> None:
+        """Tell a `put` or `import` at the other end of a pipe which format is being written."""
+        if self.exists and not self._socket:
+            pipe_format.announce(self._descriptor, form)
 
     def make_room(self, size: int) -> None:
         """Try to enlarge a pipe to `size` bytes, so that a signal cannot cut such a write short."""

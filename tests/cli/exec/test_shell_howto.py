@@ -58,9 +58,10 @@ def _shell(home: Path, script: str) -> str:
 
 
 def test_shell_examples_work(home: Path) -> None:
-    pipe, worker, orders, batches = _blocks("sh")
+    pipe, worker, filtered, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]
     assert _shell(home, worker).splitlines() == ["1.jpg.gz", "2 of 3.jpg.gz"]
+    assert _shell(home, filtered).split() == ["APPLE", "PEAR"]
     status, twelve, fifteen, *dead = _shell(home, orders).splitlines()
     assert (status, twelve, fifteen) == ("status 9", "12", "15")
     assert [line.split("  ")[4] for line in dead] == [
