@@ -4,7 +4,8 @@
 #   make check-asan       make check-tsan
 #   make check-memcheck   the tests under Valgrind, which also detects uninitialized memory
 #   make binding          the extension module under AddressSanitizer and UBSan, for PYTHON
-#   make objects CC=...   compiles the core alone, for cross compilers
+#   make check-musl       the tests with the musl C library
+#   make check-aarch64    the tests for AArch64, under qemu-user
 BUILD ?= ../../build/native
 include ../support/core.mk
 PYTHON ?= python3
@@ -15,7 +16,7 @@ $(if $(filter $(words $(SOURCES)),$(words $(TESTS))),,$(error two tests have the
 vpath test_%.c $(sort $(dir $(SOURCES)))
 HEADERS := $(CORE_HEADERS) $(wildcard *.h)
 
-.PHONY: check check-asan check-tsan check-memcheck binding objects clean
+.PHONY: check check-asan check-tsan check-memcheck check-musl check-aarch64 binding clean
 check: check-asan check-tsan
 
 define rules # sanitizer, its flags
@@ -66,11 +67,19 @@ $(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
 $(BUILD)/binding/_native.abi3.so: $(BINDING) $(asan_core)
 	$(CC) $(ASAN) -shared -pthread $^ -o $@
 
-objects:
-	@mkdir -p $(BUILD)/objects
-	@set -e; for source in $(CORE); do \
-		$(CC) $(FLAGS) -O2 -c $$source -o $(BUILD)/objects/$$(basename $$source .c).o; done
-	@echo "compiled $(words $(CORE)) files with $(CC)"
+# These builds are not optimized, because compiling takes longer than running the tests.
+$(eval $(call core,musl,-O0))
+$(eval $(call rules,musl,-O0))
+$(BUILD)/musl/%: override CC := musl-gcc
+check-musl: $(TESTS:%=$(BUILD)/musl/test_%)
+	@set -e; for test in $^; do echo "== $$test"; $$test; done
+
+EMULATED := -O0 -static emulator.c -Wl,--wrap=madvise,--wrap=munmap
+$(eval $(call core,aarch64,-O0))
+$(eval $(call rules,aarch64,$(EMULATED)))
+$(BUILD)/aarch64/%: override CC := aarch64-linux-gnu-gcc
+check-aarch64: $(TESTS:%=$(BUILD)/aarch64/test_%)
+	@set -e; for test in $^; do echo "== $$test"; qemu-aarch64 $$test; done
 
 clean:
 	rm -rf $(BUILD)

@@ -6,8 +6,6 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <linux/fs.h>
-#include <linux/futex.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -15,7 +13,6 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/eventfd.h>
-#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/stat.h>
@@ -25,6 +22,7 @@
 #include <unistd.h>
 
 #include "include/mpq.h"
+#include "base/kernel.h"
 #include "base/names.h"
 #include "base/util.h"
 
@@ -203,7 +201,7 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
         return -1;
     int rc = set_directory_access(io, dirfd, temporary, mode);
     if (rc == 0) {
-        rc = (int)syscall(SYS_renameat2, dirfd, temporary, dirfd, name, RENAME_NOREPLACE);
+        rc = (int)syscall(SYS_renameat2, dirfd, temporary, dirfd, name, MPQ_RENAME_NOREPLACE);
         if (rc != 0 && errno != EEXIST) /* not every filesystem supports RENAME_NOREPLACE */
             rc = renameat(dirfd, temporary, dirfd, name);
     }
@@ -219,10 +217,9 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
  * makes the next write update them, so the next flush would also have to write the inode. */
 static int stat_without_times(int fd, const char *name, int flags, struct stat *out)
 {
-#ifdef SYS_statx
-    struct statx now;
-    const unsigned mask =
-        STATX_TYPE | STATX_MODE | STATX_NLINK | STATX_INO | STATX_SIZE | STATX_BLOCKS;
+    struct mpq_statx now;
+    const unsigned mask = MPQ_STATX_TYPE | MPQ_STATX_MODE | MPQ_STATX_NLINK | MPQ_STATX_INO |
+                          MPQ_STATX_SIZE | MPQ_STATX_BLOCKS;
     if (syscall(SYS_statx, fd, name, flags, mask, &now) == 0) {
         memset(out, 0, sizeof *out);
         out->st_dev = makedev(now.stx_dev_major, now.stx_dev_minor);
@@ -235,7 +232,6 @@ static int stat_without_times(int fd, const char *name, int flags, struct stat *
     }
     if (errno != ENOSYS && errno != EPERM) /* older seccomp filters reject statx with EPERM */
         return -1;
-#endif
     return fstatat(fd, name, out, flags);
 }
 
@@ -272,12 +268,13 @@ static int sys_chmod(MPQ_UNUSED mpq_io *io, int fd, mode_t mode)
 static int sys_no_cow(MPQ_UNUSED mpq_io *io, int fd)
 {
     int flags = 0;
-    if (ioctl(fd, FS_IOC_GETFLAGS, &flags) != 0)
+    /* The type of ioctl()'s request differs between C libraries. */
+    if (syscall(SYS_ioctl, fd, MPQ_FS_IOC_GETFLAGS, &flags) != 0)
         return -1;
-    if (flags & FS_NOCOW_FL)
+    if (flags & MPQ_FS_NOCOW_FL)
         return 0;
-    flags |= FS_NOCOW_FL;
-    return ioctl(fd, FS_IOC_SETFLAGS, &flags);
+    flags |= MPQ_FS_NOCOW_FL;
+    return (int)syscall(SYS_ioctl, fd, MPQ_FS_IOC_SETFLAGS, &flags);
 }
 
 static int sys_allocate(MPQ_UNUSED mpq_io *io, int fd, uint64_t bytes)
@@ -371,12 +368,12 @@ static int sys_futex_wait(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, uint32_
                           uint64_t timeout_ns)
 {
     struct timespec timeout = {(time_t)(timeout_ns / NS), (long)(timeout_ns % NS)};
-    return (int)syscall(SYS_futex, word, FUTEX_WAIT, value, &timeout, NULL, 0);
+    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAIT, value, &timeout, NULL, 0);
 }
 
 static int sys_futex_wake(MPQ_UNUSED mpq_io *io, _Atomic uint32_t *word, int count)
 {
-    return (int)syscall(SYS_futex, word, FUTEX_WAKE, count, NULL, NULL, 0);
+    return (int)syscall(SYS_futex, word, MPQ_FUTEX_WAKE, count, NULL, NULL, 0);
 }
 
 static void *sys_sem_open(MPQ_UNUSED mpq_io *io, const char *name)
@@ -404,11 +401,18 @@ static uint64_t sys_wall_ns(MPQ_UNUSED mpq_io *io)
     return (uint64_t)now.tv_sec * NS + (uint64_t)now.tv_nsec;
 }
 
+/* This function is missing from musl and from glibc before 2.30. The reference is weak, so that a
+ * wheel built for an older C library still uses the function where it exists. */
+extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *) __attribute__((weak));
+
 static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
 {
-    uint64_t until = sys_monotonic_ns(io) + timeout_ns;
+    /* musl converts the deadline back to an interval before it sleeps, so setting the system clock
+     * does not prolong the sleep. */
+    uint64_t until = (sem_clockwait ? sys_monotonic_ns(io) : sys_wall_ns(io)) + timeout_ns;
     struct timespec deadline = {(time_t)(until / NS), (long)(until % NS)};
-    return sem_clockwait(sem, CLOCK_MONOTONIC, &deadline);
+    return sem_clockwait ? sem_clockwait(sem, CLOCK_MONOTONIC, &deadline)
+                         : sem_timedwait(sem, &deadline);
 }
 
 static int sys_sem_post(MPQ_UNUSED mpq_io *io, void *sem)
@@ -480,17 +484,28 @@ static void sys_free(MPQ_UNUSED mpq_io *io, void *memory)
     free(memory);
 }
 
+#define STACK_BYTES_MIN (1u << 20)
+
 /* Starts a thread with asynchronous signals blocked, so that those signals are delivered to the
  * application's threads. */
 static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
 {
+    pthread_attr_t attributes;
+    size_t stack_bytes = 0;
+    int rc = pthread_attr_init(&attributes);
+    if (rc != 0)
+        return rc;
+    /* The default of musl is only 128 KiB. */
+    if (pthread_attr_getstacksize(&attributes, &stack_bytes) == 0 && stack_bytes < STACK_BYTES_MIN)
+        (void)pthread_attr_setstacksize(&attributes, STACK_BYTES_MIN);
     sigset_t all, before;
     sigfillset(&all);
     sigdelset(&all, SIGBUS);
     sigdelset(&all, SIGSEGV);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    int rc = pthread_create(thread, NULL, run, arg);
+    rc = pthread_create(thread, &attributes, run, arg);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
+    (void)pthread_attr_destroy(&attributes);
     return rc;
 }
 

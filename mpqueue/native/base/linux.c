@@ -16,6 +16,7 @@
 
 #include "include/mpq.h"
 #include "base/io.h"
+#include "base/kernel.h"
 
 /* ---- processes */
 
@@ -141,11 +142,7 @@ void mpq_exclude_from_fork(mpq_io *io, void *address, size_t bytes)
 
 void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes)
 {
-#ifdef MADV_POPULATE_WRITE
-    (void)io->advise(io, address, bytes, MADV_POPULATE_WRITE);
-#else
-    (void)io, (void)address, (void)bytes;
-#endif
+    (void)io->advise(io, address, bytes, MPQ_MADV_POPULATE_WRITE);
 }
 
 void mpq_release_pages(mpq_io *io, void *address, size_t bytes)
