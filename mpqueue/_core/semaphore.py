@@ -8,13 +8,29 @@ waits on the semaphore and posts it.
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import dataclass
 
-import posix_ipc
-
+from mpqueue import _native
 from mpqueue._util import descriptors, log
 
 _warned = False
+
+if "t" in sys.abiflags:  # On free-threaded Python, importing posix_ipc would enable the GIL.
+    _create = _native.create_semaphore
+    _check = _native.check_semaphore
+    _unlink = _native.unlink_semaphore
+else:
+    import posix_ipc
+
+    def _create(name: str, mode: int, /) -> None:
+        posix_ipc.Semaphore(name, posix_ipc.O_CREAT, mode=mode, initial_value=0).close()
+
+    def _check(name: str, /) -> None:
+        posix_ipc.Semaphore(name).close()
+
+    def _unlink(name: str, /) -> None:
+        posix_ipc.unlink_semaphore(name)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,11 +53,12 @@ class Semaphore:
 
 
 def _file(name: str) -> str:
-    """Return the backing file under its glibc or musl name, or "" if neither exists."""
-    for candidate in (f"/dev/shm/sem.{name[1:]}", f"/dev/shm/{name[1:]}"):
-        if os.path.exists(candidate):
-            return candidate
-    return ""
+    """Return the backing file, or "" if it does not exist.
+
+    glibc and musl name the file differently, so the same name gives each a separate semaphore.
+    """
+    path = _native.SEMAPHORE_PREFIX + name[1:]
+    return path if os.path.exists(path) else ""
 
 
 def _set_mode(name: str, meta: os.stat_result) -> None:
@@ -65,9 +82,7 @@ def ensure(name: str, directory: str) -> bool:
     global _warned
     try:
         meta = os.stat(os.path.join(directory, "meta"))
-        posix_ipc.Semaphore(
-            name, posix_ipc.O_CREAT, mode=meta.st_mode & 0o666 | 0o600, initial_value=0
-        ).close()
+        _create(name, meta.st_mode & 0o666 | 0o600)
         _set_mode(name, meta)
     except Exception as error:  # The queue works without a semaphore.
         if not _warned:
@@ -97,7 +112,7 @@ def identity(name: str) -> tuple[int, int]:
 def inspect(name: str) -> Semaphore | None:
     """Describe the semaphore without creating it. Return None if it cannot be opened."""
     try:
-        posix_ipc.Semaphore(name).close()
+        _check(name)
     except Exception:
         return None
     if not (path := _file(name)):
@@ -110,7 +125,7 @@ def inspect(name: str) -> Semaphore | None:
 def unlink(name: str) -> bool:
     """Remove the semaphore's name and return whether that succeeded. Open handles keep working."""
     try:
-        posix_ipc.unlink_semaphore(name)
+        _unlink(name)
     except Exception:  # A leftover semaphore is harmless.
         return False
     return True

@@ -47,8 +47,14 @@ target_compile_options(mpqcore PUBLIC
   -fvisibility=hidden -fno-plt -pthread)
 target_link_options(mpqcore PUBLIC -pthread)
 
-find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.SABIModule)
-python_add_library(_native MODULE WITH_SOABI USE_SABI 3.11
+# scikit-build-core leaves SKBUILD_SABI_COMPONENT empty if the interpreter has no stable ABI, as is
+# the case for free-threaded Python.
+find_package(Python 3.11 REQUIRED
+  COMPONENTS Interpreter Development.Module ${SKBUILD_SABI_COMPONENT})
+if(SKBUILD_SABI_COMPONENT)
+  set(MPQ_ABI USE_SABI 3.11)
+endif()
+python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI} python/free_threading.c python/semaphore.c
   python/ack.c python/arguments.c python/array.c python/consumer.c python/dead_letter.c
   python/delay.c python/encryption_keys.c python/error.c python/handle.c python/headers.c
   python/item.c python/lease.c python/loss.c python/module.c python/options.c python/put.c

@@ -69,7 +69,10 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
 {
     *ext = NULL;
     *ext_length = 0;
-    PyObject *pairs = PyMapping_Items(headers);
+    /* A mapping's items() method may return a list that another thread can change. */
+    PyObject *list = PyMapping_Items(headers);
+    PyObject *pairs = list ? PyList_AsTuple(list) : NULL;
+    Py_XDECREF(list);
     if (!pairs) {
         if (PyErr_ExceptionMatches(PyExc_AttributeError))
             PyErr_Format(PyExc_TypeError, "headers must be a mapping of str to str, not %R",
@@ -77,7 +80,7 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
         return -1;
     }
     uint8_t *buffer = NULL;
-    Py_ssize_t count = PyList_Size(pairs);
+    Py_ssize_t count = PyTuple_Size(pairs);
     if (count == 0)
         goto empty;
     buffer = PyMem_Malloc(EXTENSION_MAX);
@@ -87,7 +90,7 @@ int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length)
     }
     size_t end = ENTRY_HEADER;
     for (Py_ssize_t i = 0; i < count; i++)
-        if (!(end = pair_append(buffer, end, PyList_GetItem(pairs, i))))
+        if (!(end = pair_append(buffer, end, PyTuple_GetItem(pairs, i))))
             goto failed;
     put_u16(buffer, MPQ_EXT_HEADERS);
     put_u16(buffer + 2, end - ENTRY_HEADER);

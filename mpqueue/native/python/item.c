@@ -519,7 +519,7 @@ int typed_decode(struct typed_object *typed)
         return FAIL(PyExc_AttributeError, "this item has no decoder");
     typed->item.started = 1;
     PyObject *decode = Py_NewRef(typed->decode);
-    PyObject *value = PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL);
+    PyObject *value = UNLOCKED(PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL));
     Py_DECREF(decode);
     if (!value)
         return -1;

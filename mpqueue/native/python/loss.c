@@ -12,7 +12,7 @@
 static int loss_callback(PyObject *on_loss, PyObject *exception)
 {
     PyObject *callable = Py_NewRef(on_loss);
-    PyObject *done = PyObject_CallFunctionObjArgs(callable, exception, NULL);
+    PyObject *done = UNLOCKED(PyObject_CallFunctionObjArgs(callable, exception, NULL));
     Py_DECREF(callable);
     Py_XDECREF(done);
     return done ? 0 : -1;

@@ -1,6 +1,7 @@
 /* module.c - Module setup and module-level functions.
  *
- * The module uses multi-phase initialization, heap types and the limited API of Python 3.11.
+ * The module uses multi-phase initialization, heap types and the limited API of Python 3.11,
+ * except on free-threaded Python.
  * module.h defines the terms and lists the invariants of the whole extension. */
 #include "python/module.h"
 
@@ -93,6 +94,11 @@ static PyMethodDef functions[] = {
      "Validate, encode and snapshot the items of a put_many() call."},
     {"is_shutdown", module_is_shutdown, METH_O,
      "Return whether an exception asks the process to stop without reporting a failure."},
+    {"create_semaphore", module_create_semaphore, METH_VARARGS,
+     "Create a named semaphore with the given mode and the value 0, unless it exists."},
+    {"check_semaphore", module_check_semaphore, METH_VARARGS,
+     "Raise OSError unless a named semaphore can be opened."},
+    {"unlink_semaphore", module_unlink_semaphore, METH_VARARGS, "Remove a named semaphore."},
     {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
@@ -119,6 +125,10 @@ struct state *state_of(PyTypeObject *type)
 
 static int type_add(PyObject *module, PyType_Spec *spec, PyTypeObject *base, PyTypeObject **type)
 {
+#if FREE_THREADED
+    if (spec_add_lock(spec) < 0)
+        return -1;
+#endif
     *type = (PyTypeObject *)PyType_FromModuleAndSpec(module, spec, (PyObject *)base);
     return *type ? PyModule_AddType(module, *type) : -1;
 }
@@ -147,6 +157,8 @@ static int module_exec(PyObject *module)
         PyModule_AddIntConstant(module, "EVENT_RECOVERED", MPQ_EVENT_RECOVERED) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_NO_SEMAPHORE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0)
+        return -1;
+    if (PyModule_AddStringConstant(module, "SEMAPHORE_PREFIX", SEMAPHORE_PREFIX) < 0)
         return -1;
 #ifdef NDEBUG
     return PyModule_AddObjectRef(module, "DEBUG", Py_False);
@@ -196,6 +208,9 @@ static void module_free(void *module)
 
 static PyModuleDef_Slot slots[] = {
     {Py_mod_exec, module_exec},
+#if FREE_THREADED
+    {Py_mod_gil, Py_MOD_GIL_NOT_USED},
+#endif
     {0, NULL},
 };
 
@@ -214,5 +229,9 @@ static PyModuleDef definition = {
 PyMODINIT_FUNC PyInit__native(void);
 PyMODINIT_FUNC PyInit__native(void)
 {
+#if FREE_THREADED
+    if (methods_add_lock(functions) < 0)
+        return NULL;
+#endif
     return PyModuleDef_Init(&definition);
 }

@@ -7,6 +7,12 @@
  * defines token, ticket and extension. Unless noted otherwise, a function fails by returning -1 or
  * NULL with a Python exception set.
  *
+ * On free-threaded Python, "the GIL" means the module lock, which free_threading.c adds to every
+ * entry of a PyMethodDef, PyGetSetDef or PyType_Slot table. It protects the extension's own fields.
+ * It does not protect a list, dict or bytearray that Python code can reach, so do not borrow a
+ * reference or a pointer from one. Python reads and writes a PyMemberDef field without the lock, so
+ * use a PyGetSetDef for a field that changes while the extension can use it.
+ *
  * I1. Reference counts and flags change only while the GIL is held.
  * I2. Try calls may run with the GIL held. Calls that can sleep or sync release it.
  * I3. `closing` is set under the GIL before the core starts to close, and no try call starts
@@ -16,8 +22,14 @@
 #ifndef MPQ_PYTHON_MODULE_H
 #define MPQ_PYTHON_MODULE_H
 
+#include <pyconfig.h>
+#ifdef Py_GIL_DISABLED /* Free-threaded Python has no stable ABI. */
+#define FREE_THREADED 1
+#else
+#define FREE_THREADED 0
 #ifndef Py_LIMITED_API
 #define Py_LIMITED_API 0x030B0000
+#endif
 #endif
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -210,6 +222,37 @@ static inline const char *uuid_text(const uint8_t *uuid, char text[33])
 /* ---- module.c */
 
 struct state *state_of(PyTypeObject *type);
+
+/* ---- free_threading.c */
+
+#if FREE_THREADED
+struct section {
+    PyCriticalSection python;
+    PyMutex unshared;
+    bool was_held;
+};
+void section_begin_unlocked(struct section *section);
+void section_end(struct section *section);
+/* These make every function in the tables hold the module lock. Calling them again is harmless. */
+int methods_add_lock(PyMethodDef *methods);
+int spec_add_lock(PyType_Spec *spec);
+#endif
+
+/* Evaluates `call`, which returns an object, without the module lock. Use it to run application
+ * code such as a codec in parallel with other threads. The call must not access the extension's
+ * fields, and the caller must own references to its arguments. */
+#if FREE_THREADED
+#define UNLOCKED(call)                                                                             \
+    __extension__({                                                                                \
+        struct section unlocked;                                                                   \
+        section_begin_unlocked(&unlocked);                                                         \
+        PyObject *returned = (call);                                                               \
+        section_end(&unlocked);                                                                    \
+        returned;                                                                                  \
+    })
+#else
+#define UNLOCKED(call) (call)
+#endif
 
 /* ---- arguments.c */
 
@@ -504,6 +547,18 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
 size_t reserved_end(struct reserved_object *self);
 /* Nacks the unsettled items without a backoff or a warning. */
 void reserved_unreserve(struct reserved_object *self);
+
+/* ---- semaphore.c */
+
+/* The path of a named semaphore's file, up to the name. */
+#ifdef __GLIBC__
+#define SEMAPHORE_PREFIX "/dev/shm/sem."
+#else
+#define SEMAPHORE_PREFIX "/dev/shm/"
+#endif
+PyObject *module_create_semaphore(PyObject *module, PyObject *args);
+PyObject *module_check_semaphore(PyObject *module, PyObject *args);
+PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);
 
 /* ---- shutdown.c */
 

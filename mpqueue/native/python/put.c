@@ -151,7 +151,7 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     if (self->encode) {
         /* Hold a reference during the call, because the encoder may reassign queue._encode. */
         PyObject *encode = Py_NewRef(self->encode);
-        object = encoded = PyObject_CallFunctionObjArgs(encode, object, NULL);
+        object = encoded = UNLOCKED(PyObject_CallFunctionObjArgs(encode, object, NULL));
         Py_DECREF(encode);
         if (!encoded)
             return NULL;
@@ -353,7 +353,7 @@ PyObject *module_bodies_of(PyObject *module, PyObject *args)
     PyObject *items, *encode;
     if (!PyArg_ParseTuple(args, "OO", &items, &encode))
         return NULL;
-    return bodies_collect(items, encode == Py_None ? NULL : encode);
+    return UNLOCKED(bodies_collect(items, encode == Py_None ? NULL : encode));
 }
 
 static int batch_init(struct queue_object *self, PyObject *items, PyObject *encode,
@@ -361,7 +361,7 @@ static int batch_init(struct queue_object *self, PyObject *items, PyObject *enco
 {
     memset(batch, 0, sizeof *batch);
     const bool borrow = !encode && (PyList_CheckExact(items) || PyTuple_CheckExact(items));
-    batch->objects = borrow ? PySequence_Tuple(items) : bodies_collect(items, encode);
+    batch->objects = borrow ? PySequence_Tuple(items) : UNLOCKED(bodies_collect(items, encode));
     if (!batch->objects)
         return -1;
     Py_ssize_t count = PyTuple_Size(batch->objects);

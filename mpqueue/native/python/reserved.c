@@ -421,22 +421,20 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
         return PyErr_Format(PyExc_IndexError,
                             "position %zd is out of range for a batch of %zu items", index,
                             self->count);
-    if (self->entries) {
-        /* The application may have shrunk the bytearray, which it can reach as batch.data.obj. */
-        if ((size_t)PyByteArray_Size(self->data) < self->used)
-            return PyErr_Format(
-                PyExc_BufferError,
-                "the buffer of this batch was truncated; do not resize batch.data.obj");
-        const uint64_t from = index ? self->entries[index - 1].end : 0;
-        return PyBytes_FromStringAndSize(PyByteArray_AsString(self->data) + from,
-                                         (Py_ssize_t)(self->entries[index].end - from));
-    }
-    Py_buffer view;
+    Py_buffer view; /* prevents another thread from resizing the buffer during the copy */
     if (PyObject_GetBuffer(self->data, &view, PyBUF_SIMPLE) < 0)
         return NULL;
+    size_t from = (size_t)index * self->stride, length = self->length;
+    if (self->entries) {
+        from = index ? self->entries[index - 1].end : 0;
+        length = self->entries[index].end - from;
+    }
+    /* The application may have shrunk the bytearray, which it can reach as batch.data.obj. */
     PyObject *body =
-        PyBytes_FromStringAndSize((const char *)view.buf + (size_t)index * self->stride,
-                                  (Py_ssize_t)self->length);
+        self->entries && (size_t)view.len < self->used
+            ? PyErr_Format(PyExc_BufferError,
+                           "the buffer of this batch was truncated; do not resize batch.data.obj")
+            : PyBytes_FromStringAndSize((const char *)view.buf + from, (Py_ssize_t)length);
     PyBuffer_Release(&view);
     return body;
 }

@@ -472,12 +472,10 @@ def test_queue_works_without_a_semaphore(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    import posix_ipc
-
     def refuse(*_: object, **__: object) -> object:
-        raise posix_ipc.PermissionsError("no /dev/shm")
+        raise PermissionError("no /dev/shm")
 
-    monkeypatch.setattr(posix_ipc, "Semaphore", refuse)
+    monkeypatch.setattr(semaphore, "_create", refuse)
     monkeypatch.setattr(semaphore, "_warned", False)
     for _ in range(2):
         open_queue().put(b"x")

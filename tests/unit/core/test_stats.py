@@ -634,9 +634,8 @@ def test_missing_semaphore_is_logged_once(
     def fail(*_: object, **__: object) -> None:
         raise OSError("no /dev/shm here")
 
-    posix_ipc = pytest.importorskip("posix_ipc")
     monkeypatch.setattr(semaphore, "_warned", False)
-    monkeypatch.setattr(posix_ipc, "Semaphore", fail)
+    monkeypatch.setattr(semaphore, "_create", fail)
     for _ in range(3):
         q = open_queue(durability="none")
         q.put(b"x")
