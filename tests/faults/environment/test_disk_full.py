@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +17,8 @@ import pytest
 
 import mpqueue
 from mpqueue.cli import main
+from mpqueue.cli.support import exit_codes
+from mpqueue.codecs import Aes
 from mpqueue.reader.stats import read_stats
 from rig import Child, drain, fingerprint, run, small_ext4, tmpfs
 
@@ -477,3 +481,42 @@ def test_doctor_reports_a_put_that_is_too_large_for_the_disk(disk: Path) -> None
         assert main(["doctor", q.path]) == 0
         q.put(bytes(SIZE // 2))
     mpqueue.destroy(disk / "spool")
+
+
+@pytest.mark.parametrize("command", ["logd", "get"])
+def test_an_undecodable_item_stays_queued_without_blocking_others(
+    disk: Path, tmp_path: Path, command: str
+) -> None:
+    path, out, keys = disk / "spool", tmp_path / "out", tmp_path / "keys"
+    keys.write_text(f"1 {os.urandom(32).hex()}\n")
+    keys.chmod(0o600)
+    with mpqueue.Queue(path, codec=Aes(key_file=keys), segment_size=1 << 16) as q:
+        q.put(b"before")
+        with mpqueue.Queue(path, raw=True) as raw:
+            raw.put(b"not encrypted")
+        q.put(b"after")
+    words = {
+        "logd": ["--file", str(out), "--raw", "--until-empty"],
+        "get": ["-n", "9", "--undecodable", "dead"],
+    }[command] + ["--key-file", str(keys)]
+
+    def consume() -> subprocess.CompletedProcess[str]:
+        arguments = [sys.executable, "-P", "-m", "mpqueue", command, str(path), *words]
+        with out.open("a") as file:
+            return subprocess.run(
+                arguments, stdout=file, stderr=subprocess.PIPE, text=True, timeout=60
+            )
+
+    run(FILL + "fill()", path)
+    result = consume()
+    assert (
+        result.returncode == {"logd": exit_codes.IO_ERROR, "get": exit_codes.UNDECODABLE}[command]
+    )
+    assert "stays queued" in result.stderr
+    assert out.read_text() == "before\nafter\n"
+    (disk / "filler").unlink()
+    assert consume().returncode == exit_codes.UNDECODABLE
+    assert out.read_text() == "before\nafter\n"
+    with mpqueue.Queue(path, raw=True) as q:
+        assert (len(q), [letter.body for letter in q.dead]) == (0, [b"not encrypted"])
+    mpqueue.destroy(path)

@@ -191,7 +191,7 @@ def test_oversized_row_does_not_block_other_rows(
 
 
 def test_relay_resumes_when_a_full_queue_has_capacity(
-    sqlite: Backend, open_queue: OpenQueue
+    sqlite: Backend, open_queue: OpenQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     q = open_queue(durability="none", capacity=2)
     writer = sqlite.connect()
@@ -205,6 +205,9 @@ def test_relay_resumes_when_a_full_queue_has_capacity(
             assert relay.step(timeout=0) <= 2
             got += [item.body for item in c.drain(ack="on_read")]
     assert got == [b"0", b"1", b"2", b"3", b"4"]
+    (warning,) = caplog.records  # The queue was full twice, but the relay warns only once.
+    assert warning.levelname == "WARNING"
+    assert "rows stay in the table" in warning.message and "capacity" in warning.message
 
 
 def test_sealed_queue_stops_the_relay_without_losing_rows(
