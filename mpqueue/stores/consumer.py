@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import bisect
 import os
 import sys
 import time
@@ -37,7 +36,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     # ---- reserving
 
     def reserve(self, timeout: float | None = None) -> StoreItem[T] | None:
-        """Reserve the ready item with the lowest sequence number.
+        """Reserve the next ready item.
 
         Args:
             timeout: Seconds to wait for an item, or None to wait indefinitely.
@@ -47,11 +46,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
         Raises:
             Sealed: The queue is sealed or shut down, and no more items will be delivered.
+            FlushFailed: The attempt could not be stored. The item stays in the queue.
             Closed: The consumer or the queue is closed.
         """
-        return _received(self._prefetch(timeout))
+        return self._deliver_one(self._prefetch(timeout))
 
     def _prefetch(self, timeout: float | None) -> StoreItem[T] | None:
+        """Wait for an item and reserve it. The caller must pass it to `_deliver`."""
         check_timeout(timeout)
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -60,9 +61,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 return item
 
     def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, int, bool]:
-        item = _received(self._next(deliver=True, seqs=range(first, end)))
+        item = self._deliver_one(self._next(deliver=True, seqs=range(first, end)))
         if item is not None:
-            return item, item.seq + 1, False
+            return item, max(first, item.seq + 1), False
         with self._lock:
             more = bool(self._returned) or self._cursor < end
             return None, first, more and self._isolation.blocks()
@@ -103,21 +104,25 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     ends.append(deadline)
                 queue._items.wait(max(0.0, min(ends) - now))
 
-    def _pop_ready(self, seqs: range) -> int | None:
-        """Remove and return the lowest ready seq in `seqs`. The caller holds the lock."""
-        index = bisect.bisect_left(self._returned, seqs.start)
-        if index < len(self._returned):
-            return self._returned.pop(index) if self._returned[index] in seqs else None
-        while (seq := self._cursor) < min(self.queue._written, seqs.stop):
+    def _pop_ready(self, seqs: range | None) -> int | None:
+        """Remove and return the next ready seq. The caller holds the lock."""
+        if seqs is None:
+            return self._returned.pop(self._advance, self.queue._written)
+        return self._returned.pop_in_pass(self._advance, seqs)
+
+    def _advance(self, end: int) -> int | None:
+        """Move the cursor past the next ready seq below `end`, and return it. The lock is held."""
+        while (seq := self._cursor) < min(self.queue._written, end):
             self._cursor += 1
             if seq not in self.queue._delays:
                 return seq
         return None
 
-    def _next(self, deliver: bool, seqs: range = range(2**64)) -> StoreItem[T] | None:
+    def _next(self, deliver: bool, seqs: range | None = None) -> StoreItem[T] | None:
         """Mark the next ready item as in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
+        `seqs` is the remainder of a single pass over the queue.
         """
         with self._reserve_lock:
             while True:
@@ -148,12 +153,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         entry = entries.unpack(value)
         delivery.size = len(entry.body)
         before = attempts.count_of(queue, seq, entry)
-        if queue.max_attempts is not None and before >= queue.max_attempts:
-            if not attempts.is_suspect(queue, seq, before):
-                self._retire(StoreItem(self, seq, entry, before, delivery))
+        if seq in queue._unconfirmed:
+            if self._must_wait(seq, before, deliver):
                 return None
-            if deliver and not self._isolate(seq):
-                return None
+        elif attempts.exhausted(queue, before):
+            self._retire(StoreItem(self, seq, entry, before, delivery))
+            return None
         if deliver:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
@@ -168,34 +173,74 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 self._postpone(item.seq, _DEAD_LETTER_RETRY_S)
             warn("item %d cannot become a dead letter yet: %s", item.seq, error)
 
-    def _isolate(self, seq: int) -> bool:
-        """Return whether a reserved suspect may be delivered. If not, end its reservation."""
+    def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
+        """Return whether an item with an unconfirmed attempt must wait, and if so, unreserve it."""
+        queue = self.queue
         with self._lock:
-            if self._isolation.has_other_suspect(seq):
-                self._postpone(seq, isolation.POSTPONE_S)
-            elif self._isolation.admit(seq):
-                return True
-            else:
+            # With a limit on attempts, an item that keeps crashing becomes a dead letter instead.
+            if queue.max_attempts is None:
+                if self._returned.has_rank(seq) or not attempts.failed_repeatedly(queue, count):
+                    return False
+                self._returned.rank_crashed(seq, count)
+                self._returned.let_others_go_first(queue._written)
                 self._return(seq)
-        return False
-
-    def _attempt_writes(self, seq: int, count: int, delivery: Delivery) -> list[Op]:
-        """Return the operations that store a new attempt. The caller holds the lock."""
-        queue, ops = self.queue, []
-        if queue.max_attempts is None:
-            return []
-        if self._alone != seq and (joined := self._in_flight.get(self._alone)) is not None:
-            joined.unconfirmed = True
-            ops = attempts.writes(queue, [(self._alone, joined.attempts)], confirmed=False)
-        self._alone = 0
-        # The final attempt of a suspect is always confirmed, so that a slow item cannot crash the
-        # process forever.
-        if 0 <= count - queue.max_attempts < isolation.EXTRA_ATTEMPTS:
-            if len(self._in_flight) == 1:
-                self._alone = seq
+            elif not deliver:
+                return False
+            elif self._isolation.has_other_suspect(seq):
+                self._postpone(seq, isolation.POSTPONE_S)
+            elif attempts.exhausted(queue, count) and not self._isolation.admit(seq):
+                self._return(seq)
             else:
-                delivery.unconfirmed = True
-        return ops + attempts.writes(queue, [(seq, count)], not delivery.unconfirmed)
+                return False
+        return True
+
+    def _deliver_one(self, item: StoreItem[T] | None) -> StoreItem[T] | None:
+        if item is not None:
+            self._deliver([item])
+        return item
+
+    def _deliver(self, items: list[StoreItem[T]]) -> None:
+        """Store the attempts of reserved items in one commit, so that they count after a crash."""
+        queue = self.queue
+        with self._reserve_lock:
+            try:
+                with self._lock:
+                    self._check()
+                    ops = self._attempt_writes([item for item in items if self._has(item)])
+                if ops:
+                    with suppress(NoSpace):  # The attempts are then counted only in memory.
+                        queue._commit_or_raise(ops, False)
+            except BaseException:
+                with self._lock:
+                    for item in filter(self._has, items):
+                        self._refund(item.seq)
+                        self._return(item.seq)
+                raise
+        with self._lock:
+            for item in filter(self._has, items):
+                delivery = self._in_flight[item.seq]
+                delivery.received = True
+                if queue.lease_timeout is not None:
+                    self._lease(item.seq, delivery, queue.lease_timeout)
+
+    def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
+        """Return the operations that store new attempts. The caller holds the lock."""
+        queue, seqs = self.queue, [item.seq for item in items]
+        joined = self._in_flight.get(self._alone)
+        if joined is not None and not joined.committing and self._alone not in seqs:
+            queue._unconfirmed.add(self._alone)
+            seqs.append(self._alone)
+        self._alone = 0
+        for item in items:
+            extra = -1 if queue.max_attempts is None else item.attempts - queue.max_attempts
+            if 0 <= extra < isolation.EXTRA_ATTEMPTS and len(self._in_flight) == 1:
+                self._alone = item.seq
+            # The final attempt of a suspect is always confirmed, so that a slow item cannot crash
+            # the process forever.
+            confirmed = self._alone == item.seq or extra >= isolation.EXTRA_ATTEMPTS
+            self._set_confirmed(item.seq, confirmed)
+        self._unstored.difference_update(seqs)
+        return attempts.writes(queue, seqs)
 
     def next_delay(self) -> float | None:
         """Find out when the next item can be delivered.
@@ -226,20 +271,14 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._cursor = max(self._cursor, min(written, following))
 
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
-        """Record a delivery before the handler runs, so that it counts even after a crash."""
+        """Count a delivery in memory."""
         queue = self.queue
-        if queue.max_attempts is not None:
-            with self._lock:
-                ops = self._attempt_writes(item.seq, item.attempts, delivery)
-            with suppress(NoSpace):  # The attempt is then counted only in memory.
-                self._guard.commit(ops, False)
         with self._lock:
             self._check()
             queue._counts[item.seq] = delivery.attempts = item.attempts
+            self._returned.clear_rank(item.seq)
             queue._counters["delivered_items"] += 1
             queue._counters["redelivered_items"] += item.attempts > 1
-            if queue.lease_timeout is not None:
-                self._lease(item.seq, delivery, queue.lease_timeout)
         return item
 
     def reserve_many(
@@ -290,8 +329,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 deadline = time.monotonic() + linger
             items.append(item)
             size += len(item._entry.body)
-        for item in items:
-            _received(item)
+        if items:
+            self._deliver(items)
         return items
 
     def take(self, timeout: float | None = None) -> StoreItem[T] | None:
@@ -370,9 +409,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         with self._lock:
             self._check()
             self._guard.check()
-            first = bisect.bisect_left(self._returned, seqs[0])
-            last = bisect.bisect_right(self._returned, seqs[-1])
-            self._returned[first:last] = sorted(set(self._returned[first:last]) - set(seqs))
+            self._returned.remove(seqs)
             self._in_flight.update((seq, Delivery(committing=True)) for seq in seqs)
             self._cursor = max(self._cursor, seqs[-1] + 1)
         try:
@@ -442,7 +479,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         An item that the application has not read uses up no attempt. Neither does any item in
         flight during an orderly shutdown, such as Ctrl-C.
         """
-        queue, stopping = self.queue, is_shutdown(sys.exception())
+        queue, error = self.queue, sys.exception()
+        stopping = is_shutdown(error)
         with self._lock:
             if self.closed:
                 return
@@ -452,13 +490,14 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, self._cursor])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
-                unprocessed = stopping or not delivery.started
-                if unprocessed and delivery.received and not delivery.committing:
+                if not delivery.attempts or delivery.committing:
+                    continue
+                if stopping or not delivery.started:
                     self._refund(seq)
-            # The process did not crash, so the attempts that remain are confirmed.
-            changed = self._refunded | {seq for seq, d in self._in_flight.items() if d.unconfirmed}
-            counts = [(seq, queue._counts[seq]) for seq in changed if seq in queue._counts]
-        if ops := attempts.writes(queue, counts):
+                elif error is None:  # An exception that ends the consumer counts as a crash.
+                    self._fail(seq, cause_known=False)
+            ops = attempts.writes(queue, self._unstored)
+        if ops:
             with suppress(Exception):  # A failure costs each item only one attempt.
                 self._guard.commit(ops, False)
 
@@ -467,10 +506,3 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def __repr__(self) -> str:
         return f"<mpqueue.stores.StoreConsumer of {self.queue.path!r}{' closed' * self.closed}>"
-
-
-def _received(item: StoreItem[T] | None) -> StoreItem[T] | None:
-    """Record that the item is being returned to the application."""
-    if item is not None and item._delivery is not None:
-        item._delivery.received = True
-    return item

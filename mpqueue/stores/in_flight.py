@@ -1,14 +1,13 @@
 """The in-memory state of a StoreConsumer: its position, its items in flight and their leases.
 
 The consumer reads the store in sequence order, and `_cursor` is its read position. A ready item is
-either at or after that position, or in `_returned`, the sorted list of items that await redelivery.
-The lowest sequence number is delivered first. Each delivery has its own `Delivery` object, so an
-item object from an earlier delivery cannot settle a later one.
+either at or after that position, or in `_returned`, which also decides the order of delivery. Each
+delivery has its own `Delivery` object, so an item object from an earlier delivery cannot settle a
+later one.
 """
 
 from __future__ import annotations
 
-import bisect
 import heapq
 import os
 import threading
@@ -24,6 +23,7 @@ from mpqueue.exceptions import Closed, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
 from mpqueue.stores.item import Delivery, StoreItem
+from mpqueue.stores.ready import OTHERS_PER_FAILURE, ReadyItems
 
 T = TypeVar("T", default=bytes)
 
@@ -42,7 +42,7 @@ class InFlight(Generic[T]):
         self.closed = False
         self._pid = os.getpid()
         self._cursor = queue._oldest  # The lowest sequence number that has not been read yet.
-        self._returned: list[int] = []
+        self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)
         self._alone = 0  # The item whose last attempt is confirmed because it was alone in flight.
@@ -51,7 +51,7 @@ class InFlight(Generic[T]):
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
         # The seq and delivery of each item that the application left unsettled.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
-        self._refunded: set[int] = set()
+        self._unstored: set[int] = set()  # Items whose changed attempts close() has to store.
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
         self._reserve_lock = threading.RLock()
@@ -80,6 +80,7 @@ class InFlight(Generic[T]):
                     self._refund(seq)
                     self._return(seq)
                 else:
+                    self._fail(seq, cause_known=False)
                     self._postpone(seq, attempts.backoff(self.queue, delivery.attempts))
         if self.queue._delays:
             self._make_ready(self.queue._delays.pop_due())
@@ -88,6 +89,8 @@ class InFlight(Generic[T]):
             delivery = self._in_flight.get(seq)
             if delivery is not None and delivery.due == due and not delivery.committing:
                 self._record_failure(seq, "the lease expired")
+                self._fail(seq)
+                self._rank_retry(seq)
                 self._return(seq)
                 self.queue._counters["expired_leases"] += 1
 
@@ -108,17 +111,28 @@ class InFlight(Generic[T]):
         """Make an item in flight ready again. The caller holds the lock."""
         del self._in_flight[seq]
         if seq not in self.queue._delays:
-            bisect.insort(self._returned, seq)
+            self._returned.add(seq)
         self.queue._items.notify_all()
 
     def _make_ready(self, due: Iterable[int]) -> None:
         """Schedule the due items that the cursor has passed. The caller holds the lock."""
         for seq in due:
             if seq < self._cursor and seq not in self._in_flight:
-                bisect.insort(self._returned, seq)
+                self._rank_retry(seq)
+                self._returned.add(seq)
+
+    def _rank_retry(self, seq: int) -> None:
+        """Rank an item whose delay or lease has just ended. The caller holds the lock."""
+        queue, count = self.queue, self.queue._counts.get(seq, 0)
+        # An item without attempts left is dead-lettered or isolated as soon as it is next in line.
+        if attempts.failed_repeatedly(queue, count) and not attempts.exhausted(queue, count):
+            self._returned.rank_retry(seq)
 
     def _postpone(self, seq: int, delay: float) -> None:
-        """Turn an item in flight into a delayed item. The caller holds the lock."""
+        """Make an item in flight ready after `delay` seconds. The caller holds the lock."""
+        if not delay:
+            self._return(seq)
+            return
         del self._in_flight[seq]
         self.queue._delays.add(seq, time.monotonic() + delay)
         self.queue._items.notify_all()
@@ -195,6 +209,26 @@ class InFlight(Generic[T]):
         return text.encode(errors="backslashreplace")[:TEXT_MAX].decode(errors="ignore").encode()
 
     def _refund(self, seq: int) -> None:
-        """Undo the attempt of an item in flight, which close() stores. The lock is held."""
+        """Undo the attempt of an item in flight. The caller holds the lock."""
         self.queue._counts[seq] = self._in_flight[seq].attempts - 1
-        self._refunded.add(seq)
+        self._set_confirmed(seq, not self._isolation.is_suspect(seq))
+
+    def _fail(self, seq: int, cause_known: bool = True) -> None:
+        """Record that the attempt of an item in flight has failed. The caller holds the lock.
+
+        If the cause is unknown, a last attempt that was shared with other items makes a suspect.
+        """
+        queue, count = self.queue, self._in_flight[seq].attempts
+        if count and (cause_known or not attempts.exhausted(queue, count)):
+            self._set_confirmed(seq, True)
+        if attempts.failed_repeatedly(queue, count):
+            end = min(self._cursor + OTHERS_PER_FAILURE, queue._written)
+            self._returned.let_others_go_first(end)
+
+    def _set_confirmed(self, seq: int, confirmed: bool) -> None:
+        """Mark an item's latest attempt as confirmed or unconfirmed. The caller holds the lock."""
+        if confirmed:
+            self.queue._unconfirmed.discard(seq)
+        else:
+            self.queue._unconfirmed.add(seq)
+        self._unstored.add(seq)

@@ -4,7 +4,7 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock.
 
 I1  A suspect holds back other items for at most LIMIT_S.
-I2  Two suspects are never in flight together.
+I2  No item that was in flight during a crash joins a suspect, however long the suspect takes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection
 
 LIMIT_S = 10.0
-POSTPONE_S = 0.25  # How long a suspect is delayed while another one is in flight.
+POSTPONE_S = 0.25  # How long an item is delayed if it must not join the suspect in flight.
 EXTRA_ATTEMPTS = 3  # The most attempts beyond max_attempts that a suspect gets.
 
 
@@ -41,6 +41,10 @@ class Isolation:
             return False
         self._waiting = False
         return True
+
+    def is_suspect(self, seq: int) -> bool:
+        """Return whether `seq` is the suspect that was delivered most recently."""
+        return self._suspect == seq
 
     def has_other_suspect(self, seq: int) -> bool:
         """Return whether a suspect other than `seq` is in flight."""

@@ -34,7 +34,6 @@ class Delivery:
     started: bool = False  # The application has read the item or entered its `with` block.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
-    unconfirmed: bool = False  # The attempt is stored as unconfirmed. See attempts.py.
 
 
 class StoreItem(Generic[T]):

@@ -33,13 +33,14 @@ from mpqueue.exceptions import (
     Poisoned,
     QueueInUse,
 )
+from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Store
 from mpqueue.stores.consumer import StoreConsumer
 from mpqueue.stores.dead import StoreDeadLetters
 from mpqueue.stores.dedup import DedupWindow
 from mpqueue.stores.delays import Delays
-from mpqueue.stores.entry import ATTEMPTS, CIPHERS, ITEMS, KEYS, META
+from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, META
 from mpqueue.stores.in_flight import POLL_S
 from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin, deadline_after, time_left
 from mpqueue.stores.put import Put
@@ -192,11 +193,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._committing = threading.RLock()
         self._waiting: list[Put] = []
         self._consumer_ref: Callable[[], StoreConsumer[T] | None] = lambda: None
-        self._counts: dict[int, int] = {}  # Delivery counts by sequence number.
-        self._suspects: dict[int, int] = {}  # The count of each suspect when it was first read.
-        counts = prefix == ITEMS and any(entries.scan(self.store, ATTEMPTS))
-        # Stored counts must be deleted with their items, because sequence numbers can be reused.
-        self._has_counts = bool(self.max_attempts or counts)
+        self._counts, self._unconfirmed = attempts.load(self)
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)

@@ -15,7 +15,7 @@ from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, Entry, key_of
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of
 from mpqueue.stores.in_flight import InFlight
 from mpqueue.stores.item import StoreItem
 
@@ -108,7 +108,8 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
-        if self.queue._has_counts:
+        # Delete the attempts with the item, because sequence numbers can be reused.
+        if self.queue._prefix == ITEMS and seq in self.queue._counts:
             ops.append((key_of(ATTEMPTS, seq), None))
         return ops
 
@@ -122,10 +123,11 @@ class SettleMixin(InFlight[T], Generic[T]):
                     queue._depth -= 1
                     queue._counters["acked_items"] += 1
                 queue._counts.pop(seq, None)
-                queue._suspects.pop(seq, None)
+                queue._unconfirmed.discard(seq)
                 queue._delays.discard(seq)
                 self._failures.pop(seq, None)
-                self._refunded.discard(seq)
+                self._unstored.discard(seq)
+                self._returned.clear_rank(seq)
             queue._wants_space = False
             queue._space.notify_all()
             if queue._sealed or queue._is_shutdown or self._isolation.until:
@@ -149,6 +151,11 @@ class SettleMixin(InFlight[T], Generic[T]):
             Closed: The consumer or the queue is closed.
         """
         _checked(item)._rejected = True
+        self._nack(item, delay, reason, counted=True)
+
+    def _nack(
+        self, item: StoreItem[T], delay: float | None, reason: str | None, counted: bool
+    ) -> None:
         queue = self.queue
         explicit = delay is not None
         if delay is None:
@@ -164,35 +171,28 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)
             queue._counters["nacked_items"] += 1
-            if self._in_flight[item.seq].unconfirmed:
-                ops += attempts.writes(queue, [(item.seq, queue._counts[item.seq])])
-            if not ops:
-                self._return(item.seq)
+            if counted:
+                self._fail(item.seq)
             else:
-                self._begin_commit([item.seq])
-        if ops:
-            try:
+                self._refund(item.seq)
+            ops += attempts.writes(queue, [item.seq])
+            self._begin_commit([item.seq])
+        try:
+            if ops:
                 queue._commit_or_raise(ops, None if delay else False)
-            except BaseException as error:
-                # Without space, a backoff applies only until the queue is closed.
-                if not isinstance(error, NoSpace) or (explicit and delay):
-                    self._abort_commit([item.seq])
-                    raise
-            with self._lock:
-                self._postpone(item.seq, delay)
+        except BaseException as error:
+            # Without space, a backoff applies only until the queue is closed.
+            if not isinstance(error, NoSpace) or (explicit and delay):
+                self._abort_commit([item.seq])
+                raise
+        with self._lock:
+            self._postpone(item.seq, delay)
         item._settled = True
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
         check_delay(delay)
-        queue = self.queue
-        if (ops := attempts.writes(queue, [(item.seq, item.attempts - 1)])) and self._holds(item):
-            queue._commit_or_raise(ops, False)
-        with self._lock:
-            self._check()
-            if self._has(item):
-                queue._counts[item.seq] = item.attempts - 1
-        self.nack(item, delay)
+        self._nack(item, delay, None, counted=False)
 
     def rewind(self) -> tuple[int, int]:
         """Make all items in flight ready again.
@@ -205,6 +205,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             seqs = [seq for seq, delivery in self._in_flight.items() if not delivery.committing]
             size = sum(self._in_flight[seq].size for seq in seqs)
             for seq in seqs:
+                self._fail(seq, cause_known=False)
                 self._return(seq)
         return len(seqs), size
 

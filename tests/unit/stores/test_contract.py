@@ -5,6 +5,7 @@ Code written for one implementation must behave the same way on the others.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 import time
@@ -17,7 +18,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue.stores import LmdbStore, MemoryStore, RocksdbStore, SqliteStore, StoreQueue
+from mpqueue.stores import LmdbStore, MemoryStore, RocksdbStore, SqliteStore, StoreQueue, isolation
 
 MEMORY: dict[Path, MemoryStore] = {}
 
@@ -601,3 +602,107 @@ def test_settled_item_allows_only_a_repeat_of_its_own_ack(open_one: Open) -> Non
                 call()
         c.ack_many([together, acked])
     assert len(q) == len(q.dead) == 0
+
+
+@pytest.mark.parametrize("failure", ["nack", "lease"])
+def test_repeated_failures_take_turns_after_the_waiting_items(open_one: Open, failure: str) -> None:
+    q = open_one(backoff=(0, 1e-6), lease_timeout=60)
+    put(q, 3)
+    order = []
+    with q.consumer() as c:
+        for _ in range(9):
+            item = c.reserve(30)
+            order.append(item.seq)
+            if item.seq == 3:
+                item.ack()
+            else:
+                item.nack() if failure == "nack" else item.extend_lease(0)
+            while len(ahead := c.peek_many(3)) < len(q):  # Wait until the retry is due.
+                pass
+        assert order == [1, 1, 2, 2, 3, 1, 2, 1, 2]
+        assert [item.seq for item in ahead] == [1, 2]
+        c.reserve().nack()
+        while len(ahead := c.peek_many(2)) < 2:
+            pass
+        assert [item.seq for item in ahead] == [2, 1]
+        assert [item.seq for item in c.drain(ack="on_read")] == [1, 2]
+
+
+def test_a_repeated_failure_waits_for_at_most_1000_items(open_one: Open) -> None:
+    q = open_one(backoff=(0, 1e-6))
+    put(q, 1100)
+    with q.consumer() as c:
+        c.reserve().nack()
+        c.reserve().nack()
+        while q.qsize() < 1100:
+            pass
+        batch = c.reserve_many(1100)
+        assert [item.seq for item in batch].index(1) == 1000
+        c.ack_many(batch)
+
+
+def crash_with(q: Any, count: int) -> list[int]:
+    """End a consumer with an exception while it processes a batch. Return the batch's seqs."""
+    with contextlib.suppress(ZeroDivisionError), q.consumer() as c:
+        batch = c.reserve_many(count, timeout=0)
+        bodies(batch)
+        raise ZeroDivisionError
+    return [item.seq for item in batch]
+
+
+@pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.parametrize(
+    ("options", "order"),
+    [({}, [3, 4, 2, 1]), ({"backoff": (0,)}, [1, 2, 3, 4]), ({"max_attempts": 9}, [1, 2, 3, 4])],
+)
+def test_items_that_keep_crashing_the_consumer_go_last(
+    open_one: Open, options: dict[str, Any], order: list[int], drain: bool
+) -> None:
+    put(open_one(**options), 2)
+    for count in (2, 2, 1):
+        assert crash_with(open_one(**options), count) == [1, 2][:count]
+    q = open_one(**options)
+    put(q, 2)
+    with q.consumer() as c:
+        items = list(c.drain()) if drain else c.reserve_many(4)
+        assert [item.seq for item in items] == order
+        assert {item.seq: item.attempts for item in items} == {1: 4, 2: 3, 3: 1, 4: 1}
+        c.ack_many(items)
+
+
+@pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
+@pytest.mark.parametrize("ending", ["exception", "close", "drop", "rewind"])
+def test_items_of_a_failed_batch_are_isolated(open_one: Open, ending: str) -> None:
+    q = open_one(max_attempts=1)
+    put(q, 3)
+    if ending == "exception":
+        crash_with(q, 3)
+    else:
+        with q.consumer() as c:
+            batch = c.reserve_many(3)
+            bodies(batch)
+            {"close": c.close, "drop": batch.clear, "rewind": c.rewind}[ending]()
+    q = open_one(max_attempts=1)
+    with q.consumer() as c:
+        c.reserve(0).ack()
+    assert crash_with(q, 3) == [2]
+    with q.consumer() as c:
+        assert bodies(list(c.drain(ack="on_read"))) == [b"2"]
+    assert bodies(list(q.dead)) == [b"1"]
+
+
+@pytest.mark.parametrize(
+    "open_one", [pytest.param("ring", marks=pytest.mark.exhaustive), *STORES], indirect=True
+)
+def test_no_item_from_a_crash_joins_a_slow_suspect(
+    open_one: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(isolation, "LIMIT_S", 0.01)  # The limit of Queue is fixed at 10 seconds.
+    q = open_one(max_attempts=2)
+    put(q, 3)
+    assert (crash_with(q, 1), crash_with(q, 2)) == ([1], [1, 2])
+    with open_one(max_attempts=2).consumer() as c:
+        suspect = c.reserve(0)
+        assert (suspect.seq, c.take(30).seq, c.reserve(0)) == (1, 3, None)
+        suspect.ack()
+        assert c.take(30).seq == 2

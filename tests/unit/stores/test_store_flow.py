@@ -69,16 +69,24 @@ def test_only_the_poison_item_becomes_a_dead_letter(poison: int, max_attempts: i
     assert [int(letter.body) for letter in queue.dead] == [poison]
 
 
-@pytest.mark.parametrize("outcome", ["nack", "close"])
-def test_a_failure_without_a_crash_gives_no_extra_attempt(outcome: str) -> None:
+def test_an_item_that_keeps_killing_the_process_does_not_block_others() -> None:
+    queue = StoreQueue(FaultyStore())
+    queue.put_many([b"poison", b"a", b"b"])
+    for _ in range(3):
+        consumer = queue.consumer()
+        while (item := consumer.reserve(0)).body != b"poison":
+            item.ack()
+        queue = crash(queue)
+    with queue:
+        assert len(queue) == 1
+
+
+def test_a_nack_gives_no_extra_attempt() -> None:
     queue = StoreQueue(FaultyStore(), max_attempts=1)
     queue.put_many([b"a", b"b"])
     consumer = queue.consumer()
-    items = consumer.reserve_many(2)
-    for item in items:
-        assert item.body
-        item.nack() if outcome == "nack" else None
-    consumer.close()
+    for item in consumer.reserve_many(2):
+        item.nack()
     with crash(queue) as again, again.consumer() as consumer:
         assert (consumer.reserve(0), len(again.dead)) == (None, 2)
 
@@ -155,7 +163,7 @@ def test_the_default_backoff_grows_while_other_items_proceed(clock: Clock) -> No
             queue.put(b"good")
             assert b"good" in {item.body for item in consumer.peek_many(2)}
             clock.ahead += expected
-            bad, good = consumer.reserve_many(2, timeout=0)
+            bad, good = sorted(consumer.reserve_many(2, timeout=0), key=lambda item: item.seq)
             good.ack()
             bad.release()
 
