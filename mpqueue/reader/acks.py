@@ -50,6 +50,11 @@ class Acks:
         self.window_start, self.window_position = window_start, window_position
         self.held_items, self.settled_marks = None, layout.MASK64
 
+    @property
+    def unread_from(self) -> int:
+        """A sequence number from which on no item is settled or held."""
+        return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
+
     def settled(self, seq: int, state: int) -> bool:
         """Return whether an item is settled, given the state word of its frame."""
         if seq < self.window_start:
@@ -70,8 +75,7 @@ class Acks:
         if count == 1:
             return 0 if self.passed(first) else 1
         start, end = max(first, self.window_start), first + count
-        window_end = (max(self._words, default=-1) + 1) << 5
-        return max(0, end - start) - sum(map(self.passed, range(start, min(end, window_end))))
+        return max(0, end - start) - sum(map(self.passed, range(start, min(end, self.unread_from))))
 
     def settled_in_window(self) -> int:
         """Return the number of settled items in the ack window."""

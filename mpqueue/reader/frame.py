@@ -19,6 +19,7 @@ LOST = "lost"
 LOST_HELD = "lost held"
 TORN = "torn"
 PAD = "pad"
+SKIPPED = "skipped"
 
 
 class Frame(NamedTuple):
@@ -34,6 +35,8 @@ class Frame(NamedTuple):
     - LOST_HELD: held items whose marks cannot be found. Their sequence numbers are unknown, so
       `seq` is -1.
     - TORN: corrupt or missing items above the durable watermark, and the rest of their batch.
+    - SKIPPED: items that the scan did not check, because of `Scan.skip_below`. If they are held
+      items, `seq` is -1.
     """
 
     kind: str
@@ -56,7 +59,7 @@ class Frame(NamedTuple):
 
     def unsettled(self, acks: Acks) -> int:
         """Return the number of unsettled items that this frame covers."""
-        if self.kind == LOST_HELD:
+        if self.seq < 0:
             return self.span
         if self.span == 1:
             return 0 if acks.settled(self.seq, self.state) else 1

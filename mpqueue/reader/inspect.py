@@ -13,13 +13,25 @@ from mpqueue._model import extension, layout, mark
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, Liveness, Member, members, read_control
 from mpqueue.reader.files import read_cursor, read_meta, xxh64
-from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, LOST_HELD, TORN, Frame, Source
+from mpqueue.reader.frame import (
+    CLAIMED,
+    CORRUPT,
+    GAP,
+    ITEM,
+    LOST,
+    LOST_HELD,
+    SKIPPED,
+    TORN,
+    Frame,
+    Source,
+)
 from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan, start_after_detached
 from mpqueue.reader.segment import open_segment
 
 # The limit keeps a consumer that moves items constantly from prolonging `items` forever.
 _MOVE_PASSES = 8
+_BODY_HASH = struct.Struct("<40xQ").unpack_from
 
 
 class Record(NamedTuple):
@@ -232,59 +244,77 @@ class Inspection:
 
     def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[Record]:
         """Yield the intact items that `scan` finds, and set `unreadable`."""
+        # This loop runs for every item of an export, so it avoids calls in the common case.
         segment = None
         unreadable: list[Frame] = []
+        acks, new, mask = self.acks, tuple.__new__, layout.MASK64
+        unread, counted = acks.unread_from, acks.unmarked_attempts()
+        data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
+        all_settled = acks.window_start if unacked_only and acks.held_items == 0 else 0
+        scan.skip_below(max(from_seq, all_settled))
         try:
             for frame in scan:
-                if 0 <= frame.seq < from_seq:
+                kind, seq, _, generation, offset, _, length, ext, _, put_at, state, epoch = frame
+                if 0 <= seq < from_seq:
                     continue
-                if frame.kind != ITEM:
-                    if frame.kind in (CORRUPT, LOST, LOST_HELD) and frame.unsettled(self.acks):
+                if kind != ITEM:
+                    if kind in (CORRUPT, LOST, LOST_HELD) and frame.unsettled(acks):
                         unreadable.append(frame)
                     continue
-                settled = self.acks.settled(frame.seq, frame.state)
+                settled = seq < unread and acks.settled(seq, state)
                 if settled and unacked_only:
                     continue
-                if segment is None or segment.generation != frame.generation:
+                if segment is None or segment.generation != generation:
                     if segment is not None:
                         segment.close()
-                    segment = open_segment(self.path, frame.generation, self.meta)
+                    segment = open_segment(self.path, generation, self.meta)
                     if segment is None:
                         continue
-                start = frame.offset + layout.FRAME_HEADER
-                payload = segment.read(start, frame.ext_length + frame.length)
-                seed = layout.header_seed(self.meta.hash_seed, frame.generation, frame.offset)
-                stored = int.from_bytes(segment.read(frame.offset + 40, 8), "little")
-                if xxh64(payload, (seed + frame.seq * layout.SEED_SEQ) & layout.MASK64) != stored:
+                    stop, seed = 0, layout.header_seed(self.meta.hash_seed, generation, 0)
+                size = layout.FRAME_HEADER + ext + length
+                if offset + size > stop or offset < base:
+                    data, base = segment.window(offset, size)
+                    stop = base + len(data)
+                at = offset - base
+                body = data[at + layout.FRAME_HEADER : at + size]
+                body_seed = (seed + offset * layout.SEED_OFFSET + seq * layout.SEED_SEQ) & mask
+                if offset + size > stop or xxh64(body, body_seed) != _BODY_HASH(data, at)[0]:
                     if not settled:
                         unreadable.append(frame)
                     continue
-                entries = extension.unpack(payload[: frame.ext_length])
-                origin = entries.get(layout.EXT_ORIGIN)
-                name = f"{self.meta.uuid_in(frame.epoch)}:{frame.epoch}:{frame.seq}"
-                if origin is not None and len(origin) == 32:
-                    source, epoch, seq = struct.unpack("<16sQQ", origin)
-                    name = f"{source.hex()}:{epoch}:{seq}"
-                due = (mark.decode(frame.state) or mark.Mark()).due
-                due = due or extension.integer(entries, layout.EXT_NOT_BEFORE)
-                yield Record(
-                    seq=frame.seq,
-                    epoch=frame.epoch,
-                    id=name,
-                    enqueued_at=frame.enqueued_at / 1e9,
-                    due_at=due / 1e9 if due else None,
-                    attempts=self._attempts(frame, entries),
-                    headers=extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
-                    body=payload[frame.ext_length :],
-                    state="settled" if settled else "ready",
-                    generation=frame.generation,
-                    offset=frame.offset,
-                    extension=entries,
-                )
+                if epoch != prefix_epoch:
+                    prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
+                record = new(Record, (
+                    seq, epoch, f"{prefix}{seq}", put_at / 1e9, None, counted.get(seq, 0), {}, body,
+                    "settled" if settled else "ready", generation, offset, {},
+                ))  # fmt: skip
+                plain = not ext and state & 0xFF == layout.READY
+                yield record if plain else self._with_metadata(record, frame)
         finally:
             if segment is not None:
                 segment.close()
         self.unreadable = self._still_unsettled(unreadable)
+
+    def _with_metadata(self, plain: Record, frame: Frame) -> Record:
+        """Apply the frame's mark and its extension, which is still at the start of `plain.body`."""
+        entries = extension.unpack(plain.body[: frame.ext_length])
+        origin = entries.get(layout.EXT_ORIGIN, b"")
+        found = mark.decode(frame.state)
+        due = (found and found.due) or extension.integer(entries, layout.EXT_NOT_BEFORE)
+        return Record(
+            plain.seq,
+            plain.epoch,
+            extension.unpack_origin(origin) if len(origin) == 32 else plain.id,
+            plain.enqueued_at,
+            due / 1e9 if due else None,
+            self._attempts(frame, entries),
+            extension.unpack_headers(entries.get(layout.EXT_HEADERS, b"")),
+            plain.body[frame.ext_length :],
+            plain.state,
+            plain.generation,
+            plain.offset,
+            entries,
+        )
 
     def _attempts(self, frame: Frame, entries: Mapping[int, bytes]) -> int:
         """Return the attempts of an item, including those made before it was moved or imported."""
@@ -334,7 +364,8 @@ class Tally:
     def __init__(self, acks: Acks) -> None:
         """Start with all counts at zero."""
         self._acks = acks
-        self._pending = dict.fromkeys((ITEM, GAP, CLAIMED, CORRUPT, LOST, LOST_HELD, TORN), 0)
+        kinds = ITEM, GAP, CLAIMED, CORRUPT, LOST, LOST_HELD, TORN, SKIPPED
+        self._pending = dict.fromkeys(kinds, 0)
         self.backlog_bytes = 0
         self.settled = 0
         self.epoch = 0
@@ -365,11 +396,16 @@ class Tally:
         self.backlog_bytes += other.backlog_bytes
         self.settled += other.settled
 
+    @property
+    def skipped(self) -> int:
+        """The number of unsettled items that were not checked. They count as ready."""
+        return self._pending[SKIPPED]
+
     def counts(self, settled: int) -> Counts:
         """Return the totals, using `settled` as the number of settled items."""
         pending = self._pending
         return Counts(
-            ready=pending[ITEM],
+            ready=pending[ITEM] + pending[SKIPPED],
             gaps=pending[GAP],
             claimed=pending[CLAIMED],
             corrupt=pending[CORRUPT],

@@ -27,6 +27,8 @@ W9  If the control file is not current, the scan applies the rules of rebuild_sc
     item or a gap, or starts with a published frame.
 W10 Below the window start, only held items are unsettled and a missing segment is not a loss. If
     fewer marks are found than the consumer counted, the difference is lost.
+W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
+    crosses neither the window start nor, if the control file is not current, the durable watermark.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from itertools import chain
 
 from mpqueue._model import layout
 from mpqueue.reader.control import is_kept
-from mpqueue.reader.frame import LOST, LOST_HELD, TORN, Frame, Source
+from mpqueue.reader.frame import LOST, LOST_HELD, SKIPPED, TORN, Frame, Source
 from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 from mpqueue.reader.segment_gaps import ScannedSegment, missing_before
 from mpqueue.reader.segment_scan import SegmentScan
@@ -53,6 +55,8 @@ class Scan:
             source = _with_watermarks(source, names)
         self._source = source
         self._deep = deep
+        self._skip_below = 0
+        self._current: SegmentScan | None = None
         self.segments: list[SegmentFile] = []  # The segments scanned so far, already closed.
         self.next_seq = 0
         # The next sequence number, the position and the epoch after the last frame scanned.
@@ -86,6 +90,22 @@ class Scan:
         self._detached = [number for number in self._detached if number >= generation]
         self.generations = [number for number in self.generations if number >= generation]
 
+    def skip_below(self, seq: int) -> None:
+        """Allow the scan to replace the frames below `seq` with SKIPPED placeholders.
+
+        This may also be called during the scan. Missing segments are still reported.
+        """
+        acks = self._source.acks
+        if acks.held_items == 0 or seq >= acks.window_start:
+            self._skip_below = seq
+            if self._current is not None:
+                self._current.skip_below = seq
+
+    def _scan(self, segment: SegmentFile, last_seq: int, window_at: int, limit: int) -> SegmentScan:
+        self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
+        self._current.skip_below = self._skip_below
+        return self._current
+
     def __iter__(self) -> Iterator[Frame]:
         """Yield the frames in sequence order, followed by any held items that are missing."""
         acks = self._source.acks
@@ -93,8 +113,14 @@ class Scan:
         unreadable: Frame | None = None
         rebuilt = self._source.control is None
         rest = self._frames_without_control() if rebuilt else self._frames()
+        unread, held_skipped = acks.unread_from, False
         for frame in chain(self._detached_frames(), rest):
-            if frame.seq >= acks.window_start or frame.kind in (LOST, TORN):
+            if frame.seq >= unread:
+                pending += frame.span
+            elif frame.kind == SKIPPED:
+                pending += acks.unsettled(frame.seq, frame.span)
+                held_skipped |= frame.seq < acks.window_start
+            elif frame.seq >= acks.window_start or frame.kind in (LOST, TORN):
                 pending += acks.unsettled(frame.seq, frame.span)
                 if frame.seq < acks.window_start and frame.extent:
                     unreadable = unreadable or frame
@@ -103,7 +129,9 @@ class Scan:
             yield frame
         missing = max(0, (acks.held_items or 0) - held)
         yield from self._lost_at_end(pending + held + missing)
-        if missing:
+        if missing and held_skipped:
+            yield Frame(SKIPPED, -1, missing, 0, -1, 0, epoch=self._epoch)
+        elif missing:
             place = (unreadable.generation, unreadable.offset) if unreadable else (0, -1)
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
 
@@ -113,7 +141,7 @@ class Scan:
         for generation in self._detached:
             if segment := open_segment(source.directory, generation, source.meta):
                 with closing(segment):
-                    scan = SegmentScan(source, segment, -1, 0, segment.size, self._deep)
+                    scan = self._scan(segment, -1, 0, segment.size)
                     scan.epoch = segment.roll.epoch if segment.roll else source.meta.epoch
                     yield from scan
                     self.segments.append(segment)
@@ -136,7 +164,7 @@ class Scan:
                     limit = self._tail[1]
                 inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
                 window_at = window_offset if inside else 0
-                scan = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
+                scan = self._scan(segment, last_seq, window_at, limit)
                 scan.epoch = roll.epoch if roll is not None else epoch
                 frames = iter(scan)
                 first = next(frames, None)
@@ -190,7 +218,7 @@ class Scan:
                 settled = inside or generation < window_generation
                 window_at = window_offset if inside else 0
                 last_seq = -1 if settled else expected - 1
-                scan = SegmentScan(source, segment, last_seq, window_at, segment.size, self._deep)
+                scan = self._scan(segment, last_seq, window_at, segment.size)
                 scan.epoch = roll.epoch if roll is not None else epoch
                 frames = iter(scan)
                 if generation < window_generation:

@@ -1,4 +1,4 @@
-"""Scan the frames of one segment. The invariants W1 to W9 are listed in scan.py."""
+"""Scan the frames of one segment. The invariants W1 to W11 are listed in scan.py."""
 
 from __future__ import annotations
 
@@ -7,10 +7,22 @@ from collections.abc import Iterator
 
 from mpqueue._model import layout, mark
 from mpqueue.reader.files import xxh64
-from mpqueue.reader.frame import CLAIMED, CORRUPT, GAP, ITEM, LOST, PAD, TORN, Frame, Source
-from mpqueue.reader.segment import SegmentFile
+from mpqueue.reader.frame import (
+    CLAIMED,
+    CORRUPT,
+    GAP,
+    ITEM,
+    LOST,
+    PAD,
+    SKIPPED,
+    TORN,
+    Frame,
+    Source,
+)
+from mpqueue.reader.segment import SegmentFile, open_segment
 
 _HEADER = struct.Struct("<QQIHHQQQ")
+_LINK = struct.Struct("<B7xQIHH")  # The fields of a header that lead to the next frame.
 _SCAN_BYTES = 4 << 20
 
 
@@ -44,6 +56,8 @@ class SegmentScan:
         self._limit = min(limit, segment.size)
         self._deep_from = layout.SEGMENT_FIRST if deep else self._unflushed_from()
         self._start = window_at or layout.SEGMENT_FIRST
+        self._batch: list[Frame] = []
+        self.skip_below = 0  # See `Scan.skip_below`.
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
@@ -64,7 +78,7 @@ class SegmentScan:
 
     def __iter__(self) -> Iterator[Frame]:
         """Yield the frames. Afterwards, `end` is the end offset of the last one."""
-        batch: list[Frame] = []
+        batch = self._batch
         for frame in self._frames():
             if batch and (
                 frame.flags & layout.FLAG_BATCH_FIRST
@@ -72,14 +86,14 @@ class SegmentScan:
                 or frame.seq != batch[-1].seq + 1
             ):
                 yield from self._resolve_batch(batch)
-                batch = []
+                batch.clear()
             if not frame.flags & layout.FLAG_BATCH:
                 yield frame
                 continue
             batch.append(frame)
             if frame.flags & layout.FLAG_BATCH_LAST:
                 yield from self._resolve_batch(batch)
-                batch = []
+                batch.clear()
         yield from self._resolve_batch(batch)
 
     def _frames(self) -> Iterator[Frame]:
@@ -89,6 +103,7 @@ class SegmentScan:
         unpack, hashed, base_seed = _HEADER.unpack_from, xxh64, self._seed
         deep_from = self._deep_from
         codes, mask, per_offset = layout.CODE_OF_BYTE, layout.MASK64, layout.SEED_OFFSET
+        new = tuple.__new__  # This is twice as fast as calling Frame().
         data, base, stop = b"", 0, 0
         offset = hole = layout.SEGMENT_FIRST
         window_at = self._window_at or limit
@@ -101,6 +116,10 @@ class SegmentScan:
                     offset = hole = window_at
                 window_at = limit
             if offset + 48 > stop or offset < base:
+                if self.skip_below and hole == offset and (skipped := self._skip(offset)):
+                    yield skipped
+                    offset = hole = self.end
+                    continue
                 data, base = segment.window(offset, 48)
                 stop = base + len(data)
                 if offset + 48 > stop:
@@ -161,12 +180,82 @@ class SegmentScan:
             if self._recovering and offset >= self._start:
                 kind = self._classify_after_reboot(kind, code, seq, offset)
                 self.tail, self.padded = offset + extent, False
-            yield Frame(
+            yield new(Frame, (
                 kind, seq, 1, generation, offset, extent, length, ext, flags, enqueued_at, state,
                 self.epoch,
-            )  # fmt: skip
+            ))  # fmt: skip
             offset += extent
             self.end = hole = offset
+
+    def _skip(self, offset: int) -> Frame | None:
+        """Pass over the frames from `offset` that need not be checked, and return a placeholder."""
+        segment = self._segment
+        if segment.roll is None or (self._batch and self._batch[0].kind != ITEM):
+            return None
+        if self.expected < 0 and offset != layout.SEGMENT_FIRST:
+            return None
+        first = self.expected if self.expected >= 0 else segment.roll.base_seq
+        if not self.last_seq < first < self.skip_below:
+            return None
+        limit = self._window_at if offset < self._window_at else self._limit
+        limit = min(limit, self._limit, self._unflushed_from())
+        end, until = self._recorded_end()
+        if not (offset < end <= limit and first < until <= self.skip_below):
+            end, until = self._follow_lengths(offset, first, limit)
+        if until == first:
+            return None
+        self.frames += 1
+        self.expected, self.last_seq, self.end = until, until - 1, end
+        if self._recovering and offset >= self._start:
+            self.tail, self.padded = end, False
+            if self.first_valid_seq < 0:
+                self.first_valid_seq = first
+        span, extent = until - first, end - offset
+        return Frame(SKIPPED, first, span, segment.generation, offset, extent, epoch=self.epoch)
+
+    def _recorded_end(self) -> tuple[int, int]:
+        """Return the offset and sequence number after the last frame, or (0, 0) if unknown."""
+        source, generation = self._source, self._segment.generation
+        if source.control is not None:
+            end, until = source.control.tail["position"], source.control.tail["next_seq"]
+        else:
+            end, until = source.durable_position(), 0
+        # The roll record of the next segment is reliable only if that segment was used.
+        if end > layout.position(generation + 1, layout.SEGMENT_FIRST):
+            following = open_segment(source.directory, generation + 1, source.meta)
+            if following is not None:
+                following.close()
+                if following.roll is not None:
+                    end, until = following.roll.previous_end, following.roll.previous_seq
+        end_generation, offset = layout.position_parts(end)
+        return (offset, until) if end_generation == generation else (0, 0)
+
+    def _follow_lengths(self, offset: int, seq: int, limit: int) -> tuple[int, int]:
+        """Return the offset and sequence number of the furthest frame that a skip can reach.
+
+        No checksum is verified. A length is trusted only if it leads to the next sequence number.
+        """
+        reached = offset, seq
+        unpack, ready, pad = _LINK.unpack_from, layout.READY, layout.FLAG_PAD
+        wanted, passed = self.skip_below, self._source.acks.window_start
+        data, base, stop = b"", 0, 0
+        while offset <= limit:
+            if offset + 48 > stop:
+                data, base = self._segment.window(offset, 48)
+                stop = base + len(data)
+                if offset + 48 > stop:
+                    break
+            code, found, length, ext, flags = unpack(data, offset - base)
+            if found != seq:
+                break
+            reached = offset, seq
+            if seq >= wanted or flags & pad:
+                break
+            if code != ready and (seq >= passed or code == layout.HOLE):
+                break
+            offset += (48 + ext + length + 31) & ~31
+            seq += 1
+        return reached
 
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
         """Return the kind of a frame after a reboot, and update `first_valid_seq`."""

@@ -7,7 +7,7 @@ after the scan, and only items that are still unsettled are reported as lost.
 from __future__ import annotations
 
 import os
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,10 +17,15 @@ from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import SEGMENT_NAME, Finding, check_keys, has_queue, read_meta
-from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, TORN, Frame
+from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, SKIPPED, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments, open_segment
+
+# A sample ends after this many bytes of frames. A small frame counts as _FRAME_COST bytes, so a
+# sample has at most about 8,000 frames.
+_SAMPLE_BYTES = 32 << 20
+_FRAME_COST = 4096
 
 _PREALLOCATED = (
     "it is preallocated and contains no items; producers will skip it, or the next open will "
@@ -94,15 +99,15 @@ def counts_as_dict(counts: Counts | SegmentCount) -> dict[str, int]:
     return {"damaged" if name == "corrupt" else name: n for name, n in counts._asdict().items()}
 
 
-def _dead_letters(path: Path, deep: bool) -> list[Finding]:
-    """Return the findings for the dead-letter queue, if it exists."""
+def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], int]:
+    """Return the findings for the dead-letter queue, and the number of items not checked."""
     if not has_queue(path):
-        return []
+        return [], 0
     try:
-        findings = verify(path, deep).findings
+        report, skipped = _check(path, deep, sample)
     except (MpqueueError, OSError) as error:
-        return [Finding("error", "dead/meta", -1, -1, str(error))]
-    return [finding._replace(file=f"dead/{finding.file}") for finding in findings]
+        return [Finding("error", "dead/meta", -1, -1, str(error))], 0
+    return [finding._replace(file=f"dead/{finding.file}") for finding in report.findings], skipped
 
 
 def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool = True) -> Report:
@@ -127,16 +132,45 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
         for finding in verify("spool").findings:
             print(finding.severity, finding.file, finding.message)
     """
+    return _check(path, deep, sample=False)[0]
+
+
+def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
+    """Like `verify`, but check only the headers of the oldest items of a large backlog.
+
+    Missing segment files are still found. Return the report and the number of unsettled items,
+    including dead letters, that were not checked. The report counts those items as ready.
+    """
+    return _check(path, deep=False, sample=True)
+
+
+def _sampled(scan: Scan, acks: Acks) -> Iterator[Frame]:
+    """Yield the frames of `scan`, skipping all but the first on each side of the window start."""
+    if acks.held_items == 0:
+        scan.skip_below(acks.window_start)
+    remaining = {acks.window_start: _SAMPLE_BYTES, layout.SEQ_MAX: _SAMPLE_BYTES}
+    for frame in scan:
+        yield frame
+        if frame.kind != SKIPPED:
+            end = acks.window_start if frame.seq < acks.window_start else layout.SEQ_MAX
+            remaining[end] -= max(frame.extent, _FRAME_COST)
+            if remaining[end] < 0:
+                scan.skip_below(end)
+
+
+def _check(
+    path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool, sample: bool
+) -> tuple[Report, int]:
     with Inspection(path) as inspection:
-        findings = list(inspection.findings)
-        findings += _dead_letters(inspection.path / "dead", deep)
+        findings, skipped = _dead_letters(inspection.path / "dead", deep, sample)
+        findings = inspection.findings + findings
         findings += _check_files(inspection)
         scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)
         generation = -1
         bad: list[tuple[Frame, int]] = []
-        for frame in scan:
+        for frame in _sampled(scan, inspection.acks) if sample else scan:
             if frame.generation != generation:
                 generation = frame.generation
                 tally = tallies.setdefault(generation, Tally(inspection.acks))
@@ -161,10 +195,10 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
             total.include(tally)
         counts = total.counts(inspection.acks.settled_in_window())
         stated = _control_counters(inspection)
-        if not moved:
+        if not moved and not total.skipped:
             findings += _compare(counts, stated)
         findings.sort(key=lambda finding: ("error", "warning", "note").index(finding.severity))
-        return Report(
+        report = Report(
             path=str(inspection.path),
             uuid=inspection.meta.uuid,
             trusted=inspection.trusted,
@@ -174,6 +208,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
             segments=_per_segment(scan, tallies, inspection.acks),
             stated=stated,
         )
+        return report, skipped + total.skipped
 
 
 def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> list[Finding]:

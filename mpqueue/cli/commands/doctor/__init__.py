@@ -22,9 +22,10 @@ from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
-from mpqueue.reader import Inspection, Report, inspect, verify
+from mpqueue.reader import Inspection, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 from mpqueue.reader.stats import read_stats
+from mpqueue.reader.verify import verify_sample
 
 EXAMPLES = """\
 mpqueue doctor spool
@@ -100,7 +101,7 @@ def _summary(advice: Sequence[Advice]) -> str:
 
 def examine(path: str) -> Iterator[Advice]:
     """Run every check and yield the results. Raises NotAQueue, FormatError or OSError."""
-    report = verify(path, deep=False)
+    report, unchecked = verify_sample(path)
     with inspect(path) as view:
         yield from _location(view)
         yield from _semaphore(view)
@@ -110,7 +111,7 @@ def examine(path: str) -> Iterator[Advice]:
         yield from _retries(view)
         yield from _disk_space(view)
         yield from _dead_letters(view)
-    yield from _files(report)
+    yield from _files(report, unchecked)
 
 
 def _dead_letters(view: Inspection) -> Iterator[Advice]:
@@ -120,8 +121,8 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
             text = f"{path} is not a queue, so dead letters cannot be stored; move it elsewhere"
             yield Advice("warning", "dead", text)
         return
+    counts = verify_sample(path)[0].counts
     with inspect(path) as letters:
-        counts = letters.counts()
         for text in blockage.limits(letters, counts, read_stats(letters)):
             yield Advice("warning", "blocked", f"dead letters cannot be stored in {path}: {text}")
     number = counts.ready
@@ -266,7 +267,8 @@ def _history(view: Inspection) -> Iterator[Advice]:
 
 
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
-    counts = report.counts
+    # The counters in the control file are exact even if the scan skipped items.
+    counts = report.counts._replace(**report.stated)
     text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
     # Prefer the age from the live statistics, which ignores delayed items. A scan of the files
@@ -357,7 +359,7 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     yield Advice("warning" if free < growth else "ok", "disk", text)
 
 
-def _files(report: Report) -> Iterator[Advice]:
+def _files(report: Report, unchecked: int) -> Iterator[Advice]:
     shown = [finding for finding in report.findings if finding.severity != "note"]
     for finding in shown[:10]:
         level = "damage" if finding.severity == "error" else "warning"
@@ -365,6 +367,12 @@ def _files(report: Report) -> Iterator[Advice]:
     if len(shown) > 10:
         more = count(len(shown) - 10, "more finding")
         yield Advice("warning", "files", f"{more}; run `mpqueue verify` for details")
-    if not shown:
+    if unchecked:
+        text = (
+            f"{count(unchecked, 'item', 'were')} not checked, because doctor reads only a sample "
+            "of a large queue; run `mpqueue verify --deep` to check them all"
+        )
+        yield Advice("ok", "files", text)
+    elif not shown:
         text = "all headers are intact; run `mpqueue verify --deep` to check item bodies too"
         yield Advice("ok", "files", text)

@@ -1,0 +1,76 @@
+"""A scan that skips frames agrees with a complete scan, and reads a bounded amount of data."""
+
+from __future__ import annotations
+
+import importlib
+import random
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue._model import layout
+from mpqueue.cli.commands import doctor
+from mpqueue.reader import inspect, verify
+from mpqueue.reader.frame import ITEM
+from mpqueue.reader.segment import SegmentFile, list_segments
+from mpqueue.reader.verify import verify_sample
+
+pytestmark = pytest.mark.parametrize("rebooted", [False, True])
+
+
+@pytest.fixture(autouse=True)
+def small_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importlib.import_module("mpqueue.reader.verify"), "_SAMPLE_BYTES", 40_000)
+    monkeypatch.setattr(SegmentFile, "CHUNK", 2048)
+
+
+def test_skipping_changes_no_result(tmp_path: Path, seed: int, rebooted: bool) -> None:
+    rng, path = random.Random(seed), tmp_path / "queue"
+    for held_share in (0, 0, 0.02, 0.2):
+        with mpqueue.Queue(path, segment_size=1 << 16) as queue, queue.consumer() as consumer:
+            for _ in range(20):
+                sizes = rng.choices([0, 40, 700, 3000], [5, 20, 5, 1], k=rng.randrange(1, 40))
+                queue.put_many([bytes(size) for size in sizes])
+            for item in consumer.reserve_many(rng.randrange(1, 300), timeout=0):
+                if rng.random() < held_share:
+                    item.nack(3600)
+                else:
+                    item.ack()
+        if rebooted:
+            (path / "control").unlink()
+        with inspect(path) as view:
+            assert view.trusted != rebooted
+            items = [f for f in view.scan() if f.kind == ITEM and f.unsettled(view.acks)]
+            seqs = [frame.seq for frame in items]
+            for start in (0, seqs[-1], seqs[-1] + 1, *rng.sample(seqs, 5)):
+                found = [record.seq for record in view.items(start)]
+                assert (found, view.unreadable) == ([s for s in seqs if s >= start], 0)
+        report, unchecked = verify_sample(path)
+        assert (report.counts.depth, report.findings) == (len(seqs), verify(path).findings)
+        assert 0 < unchecked < len(seqs)
+
+
+def test_doctor_and_peek_skip_most_of_a_backlog(
+    tmp_path: Path, rebooted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "queue"
+    with mpqueue.Queue(path, segment_size=1 << 16) as queue:
+        last = [queue.put_many([bytes(100)] * 100) for _ in range(80)][-1][-1]
+    if rebooted:
+        (path / "control").unlink()
+    # Count the reads of frames, of which a complete scan would need more than 600.
+    reads: list[int] = []
+    pread = SegmentFile._pread
+    monkeypatch.setattr(
+        SegmentFile, "_pread", lambda self, at, size: reads.append(at) or pread(self, at, size)
+    )
+    with inspect(path) as view:
+        assert [record.seq for record in view.items(last)] == [last]
+    (files,) = (entry for entry in doctor.examine(str(path)) if entry.topic == "files")
+    assert "items were not checked" in files.text
+    assert sum(offset >= layout.SEGMENT_FIRST for offset in reads) < 100
+
+    (path / list_segments(path)[10]).unlink()
+    (lost,) = (entry for entry in doctor.examine(str(path)) if entry.level == "damage")
+    assert "the file is missing" in lost.text
