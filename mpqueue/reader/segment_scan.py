@@ -79,19 +79,19 @@ class SegmentScan:
     def __iter__(self) -> Iterator[Frame]:
         """Yield the frames. Afterwards, `end` is the end offset of the last one."""
         batch = self._batch
+        member, first, last = layout.FLAG_BATCH, layout.FLAG_BATCH_FIRST, layout.FLAG_BATCH_LAST
+        following = 0
         for frame in self._frames():
-            if batch and (
-                frame.flags & layout.FLAG_BATCH_FIRST
-                or not frame.flags & layout.FLAG_BATCH
-                or frame.seq != batch[-1].seq + 1
-            ):
+            flags, seq = frame.flags, frame.seq
+            if batch and (flags & first or not flags & member or seq != following):
                 yield from self._resolve_batch(batch)
                 batch.clear()
-            if not frame.flags & layout.FLAG_BATCH:
+            if not flags & member:
                 yield frame
                 continue
             batch.append(frame)
-            if frame.flags & layout.FLAG_BATCH_LAST:
+            following = seq + 1
+            if flags & last:
                 yield from self._resolve_batch(batch)
                 batch.clear()
         yield from self._resolve_batch(batch)
@@ -339,7 +339,7 @@ class SegmentScan:
             return self._all_or_nothing(batch)
         if batch[0].kind == GAP and batch[0].flags & layout.FLAG_BATCH_FIRST:
             return [frame._replace(kind=GAP) for frame in batch]
-        if any(frame.kind == CLAIMED for frame in batch):
+        if CLAIMED in [frame.kind for frame in batch]:
             return [frame._replace(kind=CLAIMED) for frame in batch]
         return batch
 

@@ -43,7 +43,7 @@ def _has_dead_letters(path: Path) -> bool:
 
 def run(args: argparse.Namespace) -> int:
     """Write every readable item. Exit with 5 if any is corrupt, or 8 if any cannot be decrypted."""
-    out = sys.stdout.buffer
+    write = sys.stdout.buffer.write
     code = exit_codes.OK
     with inspect(args.path) as view:
         codec = view.meta.options["codec"]
@@ -56,14 +56,15 @@ def run(args: argparse.Namespace) -> int:
                 "the items as plaintext; use --frame full, or pass --allow-plaintext"
             )
         decryptor = key_file.reader(view, args.key_file)
+        encode = export_format.encoder(args.format, view.meta.uuid, codec)
         for stored in view.items(args.start, unacked_only=not args.settled):
             try:
-                record = key_file.decrypted(stored, decryptor)
+                record = key_file.decrypted(stored, decryptor) if decryptor else stored
             except CodecError as error:
                 output.report(f"{error}; it was left out")
                 code = exit_codes.UNDECODABLE
                 continue
-            export_format.write(out, record, args.format, view.meta.uuid, codec)
+            write(encode(record, record.body))
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
         if _has_dead_letters(view.path):
             output.report(

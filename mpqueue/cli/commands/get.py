@@ -29,6 +29,8 @@ mpqueue get jobs --follow
 """
 
 BATCH = 256
+FILE_BATCH = 4096  # A file is synced after each batch, so it gets larger batches.
+BATCH_BYTES = 16 << 20
 PIPE_CHECK_S = 0.5
 LEASE_S = 86_400.0
 
@@ -87,8 +89,9 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
-            wanted = min(limit - writer.done, BATCH) if limit else BATCH
+            wanted = min(limit - writer.done, batch) if limit else batch
             try:
                 items = _wait_for_items(consumer, wanted, timeout)
             except Sealed:
@@ -114,11 +117,10 @@ class _ItemWriter:
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
         self._leased = consumer.queue.options.lease_timeout is not None
-        self._uuid = consumer.queue.uuid
-        self._fields = key_file.codec_field(consumer.queue.options.codec)
+        fields = key_file.codec_field(consumer.queue.options.codec)
+        self._encode = framing.encoder(form, consumer.queue.uuid, **fields)
         self._reader = stdout_pipe.Reader()
         self._reader.announce(form)
-        self._form = form
         self._policy = policy
         # Undecodable items that --undecodable keep holds in flight until exit, so that this process
         # does not receive them again.
@@ -173,7 +175,7 @@ class _ItemWriter:
 
         If stdout is a pipe or a socket, an item is appended only after it has been read.
         """
-        out = sys.stdout.buffer
+        out, piped = sys.stdout.buffer, self._reader.exists
         for item in items:
             try:
                 body = bytes(item.value)
@@ -201,9 +203,11 @@ class _ItemWriter:
                         "--frame u32"
                     )
                 self._reader.announce(pipe_format.AMBIGUOUS)
-            self._reader.make_room(len(body) + 1)
-            framing.write_item(out, item, body, self._form, self._uuid, **self._fields)
-            if self._reader.exists:
+            data = self._encode(item, body)
+            if piped:
+                self._reader.make_room(len(data))
+            out.write(data)  # One write, so that an item and its separator stay together.
+            if piped:
                 out.flush()
                 try:
                     self._reader.wait()
@@ -242,7 +246,7 @@ def _wait_for_items(
     end = None if timeout is None else time.monotonic() + timeout
     while True:
         left = PIPE_CHECK_S if end is None else min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
-        items = consumer.reserve_many(wanted, timeout=left)
+        items = consumer.reserve_many(wanted, max_bytes=BATCH_BYTES, timeout=left)
         if items or (end is not None and time.monotonic() >= end):
             return items
         if stdout_pipe.reader_gone():

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import mpqueue
-from mpqueue._model import extension
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues, stdin_pipe
@@ -122,7 +121,7 @@ class _Importer:
         self._piped = piped
         self._done = 0
         self._put = 0
-        self._waited = False
+        self._waited = self._exceeded = False
         self._uuid = bytes.fromhex(queue.uuid)
         self._warned: set[str] = set()
 
@@ -138,7 +137,7 @@ class _Importer:
         self._to_skip -= first
         self._done += first
         try:
-            for entry in entries[first:]:
+            for entry in self._put_ordinary(entries[first:]):
                 framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
                 try:
                     key = self._put_one(self._encrypted(entry))
@@ -152,6 +151,32 @@ class _Importer:
                 self._warn_of_repeats(entry, key)
         finally:
             self._flush()
+
+    def _put_ordinary(self, entries: Sequence[framing.Entry]) -> Iterator[framing.Entry]:
+        """Put the entries that need only their ID as a key, and yield the others in between.
+
+        This is a shortcut for most items of an export. It yields an entry that cannot be put at
+        once, so that the caller waits for space or reports the error.
+        """
+        if not self._window or self._queue._encode is not None:
+            yield from entries
+            return
+        claim, uuid, window = self._queue._claim, self._uuid.hex().encode(), self._window
+        for entry in entries:
+            body, headers, key, _, metadata, codec, location, _, identity = entry
+            special = key or location or not identity or identity.startswith(uuid)
+            if special or codec not in (None, self._codec):
+                yield entry
+                continue
+            try:
+                seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
+            except (Full, LockTimeout, ValueError):
+                yield entry
+                continue
+            self._record(seq, ticket)
+            self._done += 1
+            if self._done > window and not self._exceeded:
+                self._warn_of_repeats(entry, identity)
 
     def _is_repeatable(self, entry: framing.Entry) -> bool:
         """Return whether a second run would see this entry again. Only exports name a codec."""
@@ -173,11 +198,11 @@ class _Importer:
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a duplicate, and return the deduplication key used."""
-        if entry.metadata is None or not entry.metadata.origin:
+        if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = extension.unpack_origin(entry.metadata.origin).encode()
+        identity = entry.id
         if entry.location:
             identity += b"@" + entry.location
         if entry.key is None:
@@ -262,10 +287,14 @@ class _Importer:
                 if not self._waited:
                     self._waited = True
                     output.report(f"waiting: {error}")
-        if ticket is not None:
-            self._ticket = max(ticket, self._ticket or 0)
-        self._put += seq != 0
+        self._record(seq, ticket)
         return seq != 0
+
+    def _record(self, seq: int, ticket: int | None) -> None:
+        """Record the result of a put, whose `seq` is 0 for a duplicate."""
+        if ticket is not None and ticket >= (self._ticket or 0):
+            self._ticket = ticket
+        self._put += seq != 0
 
     def _is_draining(self) -> bool:
         stats = self._queue.stats()
@@ -288,7 +317,8 @@ class _Importer:
             self._warn("the queue has no key_window" + _REPEATED)
         elif key is None:
             self._warn("some items were stored without a key for deduplication" + _REPEATED)
-        elif self._done > self._window:
+        elif self._done > self._window and not self._exceeded:
+            self._exceeded = True
             self._warn(f"the input has more items than key_window ({self._window})" + _REPEATED)
         if entry.metadata is not None and entry.metadata.origin.startswith(self._uuid):
             self._warn("some items originated in this queue; unacked ones may now be queued twice")

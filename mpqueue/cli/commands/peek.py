@@ -36,6 +36,7 @@ def run(args: argparse.Namespace) -> int:
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         marker = key_file.json_marker(view, decryptor)
+        encode = framing.encoder("jsonl", view.meta.uuid)
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:
@@ -45,7 +46,8 @@ def run(args: argparse.Namespace) -> int:
                 code = exit_codes.UNDECODABLE
                 continue
             if args.jsonl:
-                print(json.dumps(framing.as_json(record, record.body, view.meta.uuid) | marker))
+                # Encode the line again, to escape characters that could control the terminal.
+                print(json.dumps(json.loads(encode(record, record.body)) | marker))
             else:
                 print(_line(record))
     return code if shown else exit_codes.EMPTY

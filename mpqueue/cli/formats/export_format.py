@@ -8,11 +8,12 @@ describes extensions.
 from __future__ import annotations
 
 import base64
+import functools
 import re
 import struct
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any, BinaryIO
+from typing import Any
 
 from mpqueue._model import extension, layout
 from mpqueue.cli.formats import framing
@@ -25,17 +26,20 @@ EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
-_NS_MAX = 1 << 63
+_SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
+_new = tuple.__new__  # This is several times faster than calling a named tuple's class.
 
 
-def write(out: BinaryIO, record: Record, form: str, uuid: str, codec: str) -> None:
-    """Write one decrypted record without flushing. `uuid` and `codec` describe its queue."""
-    body = record.body
-    if form != "full":
-        framing.write_item(out, record, body, form, uuid, codec=codec)
-        return
+def encoder(form: str, uuid: str, codec: str) -> framing.Encoder:
+    """Like `framing.encoder`, for the decrypted records of a queue with this UUID and codec."""
+    if form == "full":
+        return functools.partial(_full_frame, uuid, codec)
+    return framing.encoder(form, uuid, codec=codec)
+
+
+def _full_frame(uuid: str, codec: str, record: Record, body: bytes) -> bytes:
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
@@ -51,8 +55,7 @@ def write(out: BinaryIO, record: Record, form: str, uuid: str, codec: str) -> No
         entries[layout.EXT_KEY] = record.key
     entries.update({kind: record.extension[kind] for kind in _COPIED if kind in record.extension})
     packed = extension.pack(entries)
-    out.write(struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed)
-    out.write(body)
+    return struct.pack("<II", 4 + len(packed) + len(body), len(packed)) + packed + body
 
 
 def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
@@ -66,6 +69,8 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
 
 
 def _from_json(value: Mapping[str, Any]) -> framing.Entry:
+    if entry := _from_plain_json(value):
+        return entry
     entry = framing.parse_entry(value, also=_FIELDS)
     metadata = framing.Metadata(
         _origin_of(value),
@@ -75,7 +80,48 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
         _history(value),
     )
     location = _location(value.get("location", ""))
-    return entry._replace(key=_key(value), metadata=metadata, location=location)
+    return entry._replace(
+        key=_key(value), metadata=metadata, location=location, id=_id_of(metadata)
+    )
+
+
+def _from_plain_json(value: Mapping[str, Any]) -> framing.Entry | None:
+    """Convert the line of an ordinary item quickly. Return None for any other or invalid line."""
+    try:
+        name, at, attempts = value["id"], value["enqueued_at"], value["attempts"]
+        headers, codec = value["headers"], value.get("codec")
+        if (
+            len(value) != 6 + (codec is not None)
+            or "seq" not in value
+            or (headers != {} and framing.headers_problem(headers))
+            or not (codec is None or type(codec) is str)
+            or not (type(attempts) is int and 0 <= attempts < 1 << 32 and 0 <= at < _SECONDS_MAX)
+        ):
+            return None
+        prefix, _, seq = name.rpartition(":")
+        number = int(seq)
+        origin = _packed_prefix(prefix) + number.to_bytes(8, "little")
+        if len(seq) > 19 or str(number) != seq:
+            return None
+        metadata = _new(framing.Metadata, (origin, _ns(at), 0, attempts, b""))
+        body = value["body"].encode()
+    except (AttributeError, KeyError, OverflowError, TypeError, ValueError):
+        return None
+    fields = body, headers or None, None, None, metadata, codec, b"", None, name.encode()
+    return _new(framing.Entry, fields)
+
+
+@functools.lru_cache(256)
+def _packed_prefix(prefix: str) -> bytes:
+    """Return the UUID and epoch of a packed ID. Raise ValueError unless `prefix` is canonical."""
+    name = f"{prefix}:0"
+    if not _ID.fullmatch(name) or extension.unpack_origin(extension.pack_origin(name)) != name:
+        raise ValueError(prefix)
+    return extension.pack_origin(name)[:-8]
+
+
+def _id_of(metadata: framing.Metadata) -> bytes:
+    return metadata.origin and extension.unpack_origin(metadata.origin).encode()
 
 
 def _from_frame(frame: bytes) -> framing.Entry:
@@ -95,7 +141,7 @@ def _from_frame(frame: bytes) -> framing.Entry:
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
     location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"))
     body, key = frame[4 + length :], entries.get(layout.EXT_KEY)
-    return framing.Entry(body, headers, key, metadata=metadata, codec=codec, location=location)
+    return framing.Entry(body, headers, key, None, metadata, codec, location, id=_id_of(metadata))
 
 
 def _if_future(due_ns: int) -> int:
@@ -154,7 +200,7 @@ def _history(value: Mapping[str, Any]) -> bytes:
 
 
 def _time(seconds: Any, what: str) -> int:
-    if not isinstance(seconds, (int, float)) or not 0 <= seconds < _NS_MAX / 1e9:
+    if not isinstance(seconds, (int, float)) or not 0 <= seconds < _SECONDS_MAX:
         raise framing.InvalidEntry(f"has {what} that is not a Unix time in seconds")
     return _ns(seconds)
 

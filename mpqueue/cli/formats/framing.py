@@ -10,8 +10,8 @@ import json
 import os
 import struct
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, BinaryIO, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
@@ -25,6 +25,10 @@ HEADERS_MAX = 61_440
 KEY_MAX = 1024
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
+Encoder = Callable[[Any, bytes], bytes]
+
+_quote = json.encoder.encode_basestring
+_Part = TypeVar("_Part")
 
 
 class Metadata(NamedTuple):
@@ -60,6 +64,8 @@ class Entry(NamedTuple):
 
     Unlike `codec`, it does not have to match the codec of the destination queue.
     """
+    id: bytes = b""
+    """The text of the item ID that is packed in `metadata.origin`."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
@@ -142,11 +148,29 @@ def read_json_lines(
     """Like `read_batches`, but convert each JSON object with `parse`. Blank lines are ignored."""
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
     batches = _read_split(descriptor, "jsonl", max_length, max_size)
-    return parse_batches(batches, lambda line: parse(_parse_object(line)) if line.strip() else None)
+
+    def parse_line(line: bytes | dict[str, Any]) -> Entry | None:
+        if isinstance(line, dict):
+            return parse(line)
+        return parse(_parse_object(line)) if line.strip() else None
+
+    return parse_batches(map(_decode_together, batches), parse_line)
+
+
+def _decode_together(lines: list[bytes]) -> Sequence[bytes | dict[str, Any]]:
+    """Return the object on each line, or the lines themselves if one is blank or invalid.
+
+    One call of json.loads() for all lines is twice as fast as a call for each line.
+    """
+    try:
+        values = json.loads(b"[%b]" % b",\n".join(lines))
+    except (ValueError, RecursionError):
+        return lines
+    return values if len(values) == len(lines) and set(map(type, values)) == {dict} else lines
 
 
 def parse_batches(
-    batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None]
+    batches: Iterator[Sequence[_Part]], parse: Callable[[_Part], Entry | None]
 ) -> Iterator[list[Entry]]:
     """Apply `parse` to each line or frame, and yield the resulting entries in batches.
 
@@ -411,39 +435,52 @@ def location_of(item: Any, uuid: str) -> str:
     An item keeps its ID when it moves between queues. With the location, `import` can tell an item
     that is returning from another queue from an item whose export is being imported twice.
     """
-    origin, _, seq = item.id.split(":")
-    return "" if (origin, int(seq)) == (uuid, item.seq) else f"{uuid}:{item.seq}"
+    name, seq = item.id, item.seq
+    return "" if name.startswith(uuid) and name.endswith(f":{seq}") else f"{uuid}:{seq}"
 
 
-def as_json(item: Any, body: bytes, uuid: str) -> dict[str, Any]:
-    """Convert an Item or a Record to a JSON object, using base64 for a non-UTF-8 body or key."""
-    value: dict[str, Any] = {
-        "seq": item.seq,
-        "id": item.id,
-        "enqueued_at": item.enqueued_at,
-        "attempts": item.attempts,
-        "headers": dict(item.headers),
-    }
-    if getattr(item, "due_at", None) is not None:  # Only a Record can still be delayed.
-        value["due_at"] = item.due_at
-    history = getattr(item, "extension", {}).get(layout.EXT_HISTORY, b"")
-    if failures := extension.unpack_history(history):
-        value["failures"] = [[at / 1e9, reason] for at, reason in failures]
-    if item.key is not None:
-        value.update(text_or_base64("key", item.key))
-    value.update(text_or_base64("body", body))
-    if location := location_of(item, uuid):
-        value["location"] = location
-    return value
+def encoder(form: str, uuid: str, **fields: str) -> Encoder:
+    """Return a function that formats an Item or a Record of the queue `uuid` with a given body.
 
-
-def write_item(out: BinaryIO, item: Any, body: bytes, form: str, uuid: str, **fields: str) -> None:
-    """Write one item of the queue `uuid` without flushing. `fields` are added to a JSON line."""
+    `fields` are added to every JSON line.
+    """
     if form == "jsonl":
-        text = json.dumps(as_json(item, body, uuid) | fields, ensure_ascii=False)
-        parts = text.encode("utf-8", "surrogatepass"), b"\n"
-    elif form == "u32":
-        parts = struct.pack("<I", len(body)), body
-    else:
-        parts = body, SEPARATORS[form]
-    out.write(b"".join(parts))  # One write, so that an item and its separator stay together.
+        return _json_encoder(uuid, fields)
+    if form == "u32":
+        return lambda _, body: struct.pack("<I", len(body)) + body
+    separator = SEPARATORS[form]
+    return lambda _, body: body + separator
+
+
+def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
+    """Assemble the lines directly, which is several times faster than json.dumps()."""
+    end = f", {_members(fields)}}}\n" if fields else "}\n"
+
+    def encode(item: Any, body: bytes) -> bytes:
+        headers = item.headers
+        before = after = ""
+        if (due_at := getattr(item, "due_at", None)) is not None:  # Only a Record can be delayed.
+            before = f', "due_at": {due_at!r}'
+        entries = getattr(item, "extension", None)
+        if entries and (failures := extension.unpack_history(entries.get(layout.EXT_HISTORY, b""))):
+            pairs = [[at / 1e9, reason] for at, reason in failures]
+            before += f', "failures": {json.dumps(pairs, ensure_ascii=False)}'
+        if entries != {} and (key := item.key) is not None:
+            before += f", {_members(text_or_base64('key', key))}"
+        try:
+            field, text = "body", _quote(body.decode())
+        except UnicodeDecodeError:
+            field, text = "body_base64", f'"{base64.b64encode(body).decode()}"'
+        if location := location_of(item, uuid):
+            after = f', "location": "{location}"'
+        return (
+            f'{{"seq": {item.seq}, "id": "{item.id}", "enqueued_at": {item.enqueued_at!r}, '
+            f'"attempts": {item.attempts}, "headers": {{{_members(headers) if headers else ""}}}'
+            f'{before}, "{field}": {text}{after}{end}'
+        ).encode("utf-8", "surrogatepass")
+
+    return encode
+
+
+def _members(values: Mapping[str, str]) -> str:
+    return ", ".join([f"{_quote(name)}: {_quote(value)}" for name, value in values.items()])

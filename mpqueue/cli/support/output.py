@@ -57,9 +57,13 @@ def attribute_errors_to(name: str) -> Iterator[None]:
 def sync_stdout() -> None:
     """Flush stdout, and make the output durable if it is redirected to a file."""
     sys.stdout.flush()
-    descriptor = sys.stdout.fileno()
-    if stat.S_ISREG(os.fstat(descriptor).st_mode):
-        os.fsync(descriptor)
+    if stdout_is_file():
+        os.fsync(sys.stdout.fileno())
+
+
+def stdout_is_file() -> bool:
+    """Return whether stdout is redirected to a regular file."""
+    return stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
 
 
 def replace_file(path: str, text: str) -> None:

@@ -88,7 +88,7 @@ def item_fields(path: Path) -> list[tuple[Any, ...]]:
             (
                 (item.id, item.enqueued_at, item.attempts, item.headers, item.body, item.key),
                 item.due_at if (item.due_at or 0) > time.time() else None,
-                framing.as_json(item, b"", "").get("failures"),
+                json.loads(framing.encoder("jsonl", "")(item, b"")).get("failures"),
             )
             for item in view.items()
         ]

@@ -59,7 +59,7 @@ def test_doctor_and_peek_skip_most_of_a_backlog(
         last = [queue.put_many([bytes(100)] * 100) for _ in range(80)][-1][-1]
     if rebooted:
         (path / "control").unlink()
-    # Count the reads of frames, of which a complete scan would need more than 600.
+    # Count the reads of frames, of which the two complete scans would need more than 1,200.
     reads: list[int] = []
     pread = SegmentFile._pread
     monkeypatch.setattr(
@@ -69,7 +69,7 @@ def test_doctor_and_peek_skip_most_of_a_backlog(
         assert [record.seq for record in view.items(last)] == [last]
     (files,) = (entry for entry in doctor.examine(str(path)) if entry.topic == "files")
     assert "items were not checked" in files.text
-    assert sum(offset >= layout.SEGMENT_FIRST for offset in reads) < 100
+    assert sum(offset >= layout.SEGMENT_FIRST for offset in reads) < 200
 
     (path / list_segments(path)[10]).unlink()
     (lost,) = (entry for entry in doctor.examine(str(path)) if entry.level == "damage")

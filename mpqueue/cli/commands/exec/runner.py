@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import io
 import math
 import os
 import signal
@@ -183,12 +182,8 @@ class Runner(Supervisor):
         # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
         # the decrypted items in an unencrypted queue.
         fields = {"codec": str(self.queue.options.codec)} if self._args.key_file else {}
-        written = io.BytesIO()
-        for item, body in bodies.items():
-            framing.write_item(
-                written, item, bytes(body), form or "lines", self.queue.uuid, **fields
-            )
-        return written.getbuffer()
+        encode = framing.encoder(form or "lines", self.queue.uuid, **fields)
+        return b"".join([encode(item, bytes(body)) for item, body in bodies.items()])
 
     def _could_not_start(self, items: Items, error: OSError) -> None:
         if error.errno == errno.E2BIG:  # This item's headers do not fit in the environment.
