@@ -15,7 +15,7 @@ import harness
 import systems
 
 SECTOR = 512
-CASES = (("sync", 1, 1), ("group", 1, 1), ("group", 1, 10), ("group", 8, 1), ("group", 1, 100))
+CASES = (("group", 1, 1), ("group", 8, 1), ("group", 1, 100))
 
 
 def _written(device: int) -> int:

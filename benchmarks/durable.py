@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 
 import harness
 import systems
@@ -14,12 +13,7 @@ FIRST_RATE = 3_000  # assumed items per second, used to size the first round
 def _producers(options: harness.Options, producers: int) -> harness.Report:
     peers: list[systems.System] = [systems.SqliteAckQueue(), systems.LiteQueue()]
     if producers == 1:
-        peers += [
-            systems.BareFile(preallocated=True),
-            systems.BareFile(preallocated=False),
-            systems.DiskcacheDeque(),
-            systems.Queuelib(),
-        ]
+        peers.append(systems.BareFile())
     contenders = harness.available(systems.Mpqueue("sync"), systems.Mpqueue("group"), *peers)
     report = harness.Report(
         f"{producers} producer(s), put of 100 bytes, durable when the call returns",
@@ -34,52 +28,19 @@ def _producers(options: harness.Options, producers: int) -> harness.Report:
     return report
 
 
-class _FlushStats(systems.Mpqueue):
-    """mpqueue that records the number and mean duration of the flushes in each run."""
-
-    flushes = 0
-    flush_s = 0.0
-
-    def finish(self, directory: Path) -> None:
-        with systems.load("mpqueue").Queue(directory / "queue") as q:
-            times = q.stats().sync_duration_seconds
-        self.flushes, self.flush_s = times.count, times.sum / times.count
-        super().finish(directory)
-
-
 def _group_scaling(options: harness.Options) -> harness.Report:
-    """Compare group commit by many producers with the sync policy and one producer.
+    """Compare group commit by 16 producers with the sync policy and one producer.
 
     This cannot use `harness.interleave()`, which gives every system the same number of producers.
     """
-    report = harness.Report("group with many producers relative to sync with 1, total rate")
-    group = _FlushStats("group")
-    contenders: list[tuple[str, systems.System, int]] = [
-        ("group, 8 producers", group, 8),
-        ("group, 16 producers", group, 16),
-        ("sync, 1 producer", systems.Mpqueue("sync"), 1),
-        ("msync of a page, in a loop", systems.BareMsync(), 1),
-    ]
-    rows = {name: harness.Row(name, []) for name, _, _ in contenders}
-    flushes = harness.Row("group, 8 producers, flushes", [], "flushes, not items")
-    duration = harness.Metric("flush-time", "flush duration, group, 8 producers", [], "us")
+    many, one = harness.Row("group, 16 producers", []), harness.Row("sync, 1 producer", [])
     for _ in range(options.rounds):
-        for name, system, producers in contenders:
-            expected = rows[name].rates[-1] if rows[name].rates else FIRST_RATE
-            items = int(options.seconds * expected) + producers
-            rate = harness.run_once(system, producers, 0, items, options.directory)
-            rows[name].rates.append(rate)
-            if producers == 8:
-                flushes.rates.append(rate * group.flushes / (items // producers * producers))
-                duration.values.append(group.flush_s * 1e6)
-    report.rows = [*rows.values(), flushes]
-    one, bare = "sync, 1 producer", "msync of a page, in a loop"
-    for many in (8, 16):
-        ours = f"group, {many} producers"
-        report.ratio(f"group-{many}-to-sync-1", f"{ours} relative to sync, 1 producer", ours, one)
-    report.ratio("flushes-to-msync", "flushes/s relative to bare msync", flushes.name, bare)
-    report.ratio("puts-a-flush", "puts per flush", "group, 8 producers", flushes.name)
-    report.metrics.append(duration)
+        for row, policy, producers in (many, "group", 16), (one, "sync", 1):
+            items = int(options.seconds * (row.rates[-1] if row.rates else FIRST_RATE)) + producers
+            system = systems.Mpqueue(policy)
+            row.rates.append(harness.run_once(system, producers, 0, items, options.directory))
+    report = harness.Report("group with many producers relative to sync with 1", [many, one])
+    report.ratio("group-16-to-sync-1", f"{many.name} relative to {one.name}", many.name, one.name)
     return report
 
 
@@ -89,9 +50,7 @@ def _cycle(options: harness.Options) -> harness.Report:
         systems.Mpqueue("group"),
         systems.SqliteAckQueue(),
         systems.LiteQueue(),
-        systems.DiskcacheDeque(),
-        systems.Queuelib(),
-        systems.BareFile(preallocated=True),
+        systems.BareFile(),
     )
     report = harness.Report(
         "One process, durable put + reserve + ack of 100 bytes",
@@ -109,7 +68,7 @@ def _cycle(options: harness.Options) -> harness.Report:
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Measure durable puts, the scaling of group commit, and the put-reserve-ack cycle."""
-    reports = [_producers(options, producers) for producers in (1, 2, 8)]
+    reports = [_producers(options, producers) for producers in (1, 8)]
     return [*reports, _group_scaling(options), _cycle(options)]
 
 

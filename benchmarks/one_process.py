@@ -1,4 +1,4 @@
-"""Compare put, reserve and ack in a single process with the standard library's queues."""
+"""Compare put, reserve and ack in a single process with queue.SimpleQueue."""
 
 from __future__ import annotations
 
@@ -10,19 +10,13 @@ import systems
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Report the rate for single 100-byte items with durability="none"."""
-    contenders = harness.available(
-        systems.Mpqueue("none"), systems.MultiprocessingSimpleQueue(), systems.ThreadQueue()
-    )
+    contenders = [systems.Mpqueue("none"), systems.ThreadQueue()]
     report = harness.Report(
         "One process: put + reserve + ack of 100 bytes, policy none",
         harness.interleave(contenders, options, producers=0, consumers=0),
     )
-    report.ratio(
-        "one-process/SimpleQueue",
-        "rate relative to multiprocessing.SimpleQueue put + get",
-        "mpqueue none",
-        "multiprocessing.SimpleQueue",
-    )
+    ours, peer = (system.name for system in contenders)
+    report.ratio("one-process/threads", f"rate relative to {peer}", ours, peer)
     return [report]
 
 

@@ -57,7 +57,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Report the time to open in milliseconds, and recovery times in milliseconds per GiB."""
     path = options.directory / "backlog"
     same, unflushed, flushed = [], [], []
-    for _ in range(min(options.rounds, 5)):
+    for _ in range(min(options.rounds, 3)):
         fill(path, ITEMS).close()
         same.append(_open_seconds(path, None) * 1e3)
         unflushed.append(_open_seconds(path, str(uuid.uuid4())) * 1e3 / GIB)

@@ -1,8 +1,8 @@
 """Run the main benchmarks and write their results to benchmarks/results.
 
 <date>-<machine>.json contains every measurement, <date>-<machine>.md summarizes them, and
-growth.svg is the chart on the performance page. A run takes about 13 minutes on an idle machine.
-It does not include overview.py, stores.py or logging_queue.py.
+growth.svg is the chart on the performance page. A run takes about 7 minutes on an idle machine.
+It does not include overview.py, pool.py, forwarding.py, stores.py or logging_queue.py.
 
 To run one benchmark without changing the stored results, run its script, such as latency.py.
 """
@@ -18,10 +18,10 @@ import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
+import commands
 import device
 import durable
 import flow
-import forwarding
 import growth
 import harness
 import idle_cpu
@@ -31,10 +31,7 @@ import latency
 import memory
 import one_process
 import open_time
-import outstanding
 import plot
-import pool
-import records
 import sides
 import sync_overhead
 import throughput
@@ -44,7 +41,6 @@ MODULES = (
     throughput,
     sides,
     instructions,
-    records,
     large,
     latency,
     growth,
@@ -53,11 +49,9 @@ MODULES = (
     device,
     open_time,
     memory,
-    outstanding,
     flow,
     idle_cpu,
-    forwarding,
-    pool,
+    commands,
 )
 
 

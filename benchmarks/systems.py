@@ -8,7 +8,6 @@ call is included in the time. Item bodies are 100 bytes.
 from __future__ import annotations
 
 import importlib
-import mmap
 import multiprocessing
 import os
 import queue
@@ -116,25 +115,6 @@ class Mpqueue(System):
         q.close()
 
 
-class Buffers(Mpqueue):
-    """mpqueue with a consumer that reserves each batch as a single buffer."""
-
-    def __init__(self, batch: int, **options: int) -> None:
-        super().__init__("none", batch, **options)
-        self.name += ", reserve_buffer"
-
-    def consume(self, count: int) -> Iterator[None]:
-        q = self._open()
-        reserve_buffer = q.consumer().reserve_buffer
-        yield
-        while count:
-            items = reserve_buffer(self.step)
-            items.ack()
-            count -= len(items)
-        yield
-        q.close()
-
-
 class _Inherited(System):
     """A queue with put() and get() that the workers inherit from the parent through fork."""
 
@@ -172,14 +152,6 @@ class MultiprocessingQueue(_Inherited):
 
     def prepare(self, directory: Path) -> None:
         self.queue = multiprocessing.get_context("fork").Queue()
-
-
-class MultiprocessingSimpleQueue(_Inherited):
-    name = "multiprocessing.SimpleQueue"
-    note = "in memory"
-
-    def prepare(self, directory: Path) -> None:
-        self.queue = multiprocessing.get_context("fork").SimpleQueue()
 
 
 class ThreadQueue(_Inherited):
@@ -236,15 +208,13 @@ class FasterFifo(System):
 class ZmqIpc(System):
     """pyzmq PUSH/PULL over ipc, with raised high-water marks.
 
-    Messages are copied, which is faster than zero-copy at this size.
+    Messages are copied, which is faster than zero-copy at this size. Multipart messages are slower
+    than single ones, so there is no batched variant.
     """
 
+    name = "pyzmq ipc"
     note = "in memory"
     package = "zmq"
-
-    def __init__(self, batch: int = 1) -> None:
-        self.step = batch
-        self.name = "pyzmq ipc" + (f", {batch} per multipart message" if batch > 1 else "")
 
     def _socket(self, kind: str) -> Any:
         zmq = load("zmq")
@@ -260,28 +230,20 @@ class ZmqIpc(System):
         socket.setsockopt(zmq.RECONNECT_IVL, 1)
         socket.connect("ipc://socket")
         socket.poll(None, zmq.POLLOUT)  # Finish the handshake before the clock starts.
-        send, send_multipart, bodies = socket.send, socket.send_multipart, [BODY] * self.step
+        send = socket.send
         yield
-        if self.step == 1:
-            for _ in range(count):
-                send(BODY)
-        else:
-            for _ in range(count // self.step):
-                send_multipart(bodies)
+        for _ in range(count):
+            send(BODY)
         yield
         socket.close()
 
     def consume(self, count: int) -> Iterator[None]:
         socket = self._socket("PULL")
         socket.bind("ipc://socket")
-        recv, recv_multipart = socket.recv, socket.recv_multipart
+        recv = socket.recv
         yield
-        if self.step == 1:
-            for _ in range(count):
-                recv()
-        else:
-            while count:
-                count -= len(recv_multipart())
+        for _ in range(count):
+            recv()
         yield
         socket.close()
 
@@ -351,79 +313,19 @@ class LiteQueue(System):
         q.close()
 
 
-class DiskcacheDeque(System):
-    name = "diskcache.Deque"
-    note = "durable: synchronous FULL; no ack"
-    package = "diskcache"
-
-    def _open(self, directory: str = "cache") -> Any:
-        diskcache = load("diskcache")
-        cache = diskcache.Cache(
-            directory, eviction_policy="none", sqlite_synchronous=2, timeout=600.0
-        )
-        return diskcache.Deque.fromcache(cache)
-
-    def prepare(self, directory: Path) -> None:
-        self._open(str(directory / "cache")).cache.close()
-
-    def produce(self, count: int) -> Iterator[None]:
-        q = self._open()
-        yield
-        for _ in range(count):
-            q.append(BODY)
-        yield
-        q.cache.close()
-
-    def cycle(self, count: int) -> Iterator[None]:
-        q = self._open()
-        yield
-        for _ in range(count):
-            q.append(BODY)
-            q.popleft()
-        yield
-        q.cache.close()
-
-
-class Queuelib(System):
-    name = "queuelib.FifoDiskQueue"
-    note = "not durable; one process; no ack"
-    package = "queuelib"
-
-    def produce(self, count: int) -> Iterator[None]:
-        q = load("queuelib").FifoDiskQueue("fifo")
-        yield
-        for _ in range(count):
-            q.push(BODY)
-        yield
-        q.close()
-
-    def cycle(self, count: int) -> Iterator[None]:
-        q = load("queuelib").FifoDiskQueue("fifo")
-        yield
-        for _ in range(count):
-            q.push(BODY)
-            q.pop()
-        yield
-        q.close()
-
-
 class BareFile(System):
     """A baseline for durable writes: pwrite and fdatasync of one frame per item.
 
     A cycle writes to two files, one for the item and one for its ack.
     """
 
+    name = "pwrite + fdatasync, preallocated"
     note = "durable baseline without a queue"
-
-    def __init__(self, *, preallocated: bool) -> None:
-        self.preallocated = preallocated
-        self.name = "pwrite + fdatasync, " + ("preallocated" if preallocated else "growing file")
 
     def _open(self, name: str) -> int:
         fd = os.open(name, os.O_CREAT | os.O_RDWR, 0o600)
-        if self.preallocated:
-            os.posix_fallocate(fd, 0, 16 << 20)
-            os.fsync(fd)
+        os.posix_fallocate(fd, 0, 16 << 20)
+        os.fsync(fd)
         return fd
 
     def _write(self, count: int, *files: int) -> Iterator[None]:
@@ -443,25 +345,3 @@ class BareFile(System):
 
     def cycle(self, count: int) -> Iterator[None]:
         return self._write(count, self._open("items"), self._open("acks"))
-
-
-class BareMsync(System):
-    """A baseline for flushes: write one frame to a mapping and msync the modified pages."""
-
-    name = "msync of a page"
-    note = "durable baseline without a queue"
-
-    def produce(self, count: int) -> Iterator[None]:
-        with open("mapped", "w+b") as file:
-            os.posix_fallocate(file.fileno(), 0, 16 << 20)
-            os.fsync(file.fileno())
-            mapping = mmap.mmap(file.fileno(), 16 << 20)
-        frame = BODY.ljust(FRAME_BYTES, b"\0")
-        flush, page = mapping.flush, mmap.PAGESIZE
-        yield
-        for index in range(count):
-            offset = index * FRAME_BYTES % (15 << 20)
-            mapping[offset : offset + FRAME_BYTES] = frame
-            flush(offset // page * page, offset % page + FRAME_BYTES)
-        yield
-        mapping.close()
