@@ -1,4 +1,4 @@
-"""The NATS JetStream sink, for `nats://HOST` and `tls://HOST`.
+"""The NATS JetStream sink, for `nats://HOSTS` and `tls://HOSTS`.
 
 Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH, so the
 server drops late duplicates from an abandoned connection. The server compares ids across subjects
@@ -39,8 +39,8 @@ from nats.js import errors as js_errors
 from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import redacted, split
+from mpqueue.forward.sink import RecordRefused, SinkError, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.url import redacted, servers
 
 T = TypeVar("T")
 
@@ -54,7 +54,11 @@ _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch m
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
+_TOO_FEW_SERVERS = (10005, 10023)
+_NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 _NO_OFFSET: Offset = (0, 0)
+_NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
+_NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
 
 
 class NatsSubject:
@@ -66,16 +70,22 @@ class NatsSubject:
     )
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        parts = split(url)
-        if not parts.hostname or parts.port == 0:
-            raise ValueError(f"{redacted(url)!r} has no host; use nats://HOST")
-        self.name = redacted(url)
+        urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
+        listed = [parts for each in urls for parts in servers(each)]
+        self.name = ",".join(map(redacted, urls))
+        if not all(parts.hostname for parts in listed):
+            raise ValueError(f"{self.name!r} has no host; use nats://HOST")
         self.receipt = 0
-        self._url = url
+        self._servers = [
+            parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
+            for parts in listed
+        ]
         self._options = options
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread | None = None
         self._client: Any = None
+        self._failures: list[Exception] = []  # The errors that the client reported by callback.
+        self._warned = False
         self._stream = ""
         self._subject = ""
         self._uuid = ""
@@ -130,24 +140,18 @@ class NatsSubject:
             return future.result(timeout_s)
         except CancelledError:
             raise SinkUnavailable("the connection was closed") from None
-        except TimeoutError as error:
-            raise SinkUnavailable("the server did not respond within --timeout") from error
-        except (errors.MaxPayloadError, js_errors.APIError, errors.Error, OSError) as error:
-            text = " ".join(str(error).split()) or type(error).__name__
-            refused = (errors.AuthorizationError, errors.InvalidUserCredentialsError)
-            if isinstance(error, refused) or "authorization" in text.lower():
-                raise SinkRefused(text) from error
-            raise SinkUnavailable(text) from error
+        except (errors.Error, OSError) as error:
+            raise _sink_error(error, self._failures) from error
         finally:
             future.cancel()
 
     # ---- Methods that run in the event loop
 
     async def _connect(self) -> None:
-        failures: list[Exception] = []
+        self._failures = []
 
         async def on_error(error: Exception) -> None:
-            failures.append(error)
+            self._failures.append(error)
 
         async def on_close() -> None:
             if self._writing is not None:  # The client would otherwise wait for the timeout.
@@ -157,8 +161,7 @@ class NatsSubject:
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
         try:
             await self._client.connect(
-                self._url,
-                allow_reconnect=False,
+                self._servers,
                 max_reconnect_attempts=1,
                 reconnect_time_wait=0,
                 connect_timeout=self._options.timeout_s,
@@ -167,7 +170,10 @@ class NatsSubject:
                 name=self._subject,
             )
         except errors.NoServersError:
-            raise next(iter(failures), SinkUnavailable("no server can be reached")) from None
+            raise _connection_error(self._failures) from None
+        # The option made the client try every server. From now on it must not reconnect, because
+        # it would continue a batch of which some messages were lost.
+        self._client.options["allow_reconnect"] = False
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
@@ -178,13 +184,15 @@ class NatsSubject:
                 raise SinkUnavailable(
                     f"no stream matches the subject {self._subject}; pass --create to create one"
                 ) from None
-            config = api.StreamConfig(
-                name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW
-            )
-            await self._js.add_stream(config)
-            self._stream = STREAM
-        found = await self._js.stream_info(self._stream)
+            await self._create_stream()
+        found = await self._stream_info()
         config = found.config
+        if self._in_cluster() and config.num_replicas == 1 and not self._warned:
+            self._warned = True
+            self._options.on_warning(
+                f"{self.name}: the stream {self._stream} is stored on only one server of the "
+                f"cluster, so it cannot fail over; run nats stream edit {self._stream} --replicas 3"
+            )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
         if config.sealed or config.no_ack:
             raise SinkRefused(
@@ -214,6 +222,32 @@ class NatsSubject:
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    def _in_cluster(self) -> bool:
+        return bool(self._client._server_info.get("cluster"))
+
+    async def _create_stream(self) -> None:
+        replicas = 3 if self._in_cluster() else 1
+        config = api.StreamConfig(
+            name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
+        )
+        try:
+            await self._js.add_stream(config)
+        except js_errors.APIError as error:
+            if error.err_code not in _TOO_FEW_SERVERS or replicas == 1:
+                raise
+            raise SinkUnavailable(
+                f"cannot create the stream {STREAM} with 3 replicas ({error.description}); start "
+                "three servers with JetStream, or create the stream yourself"
+            ) from error
+        self._stream = STREAM
+
+    async def _stream_info(self) -> Any:
+        found = await self._js.stream_info(self._stream)
+        # Without a leader, a replica responds with its own state, which may be out of date.
+        if found.config.num_replicas > 1 and not (found.cluster and found.cluster.leader):
+            raise SinkUnavailable(_NO_LEADER)
+        return found
 
     async def _has_consumer(self) -> bool:
         """Return whether the filter of any JetStream consumer matches the queue's subject."""
@@ -301,7 +335,7 @@ class NatsSubject:
         older = last is not None and self._offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        state = (await self._js.stream_info(self._stream)).state
+        state = (await self._stream_info()).state
         return bool(self.receipt <= state.last_seq and state.messages < state.last_seq)
 
     async def _message(self, **which: Any) -> Any:
@@ -403,7 +437,7 @@ class NatsSubject:
 
     async def _has_capacity(self, batch: Sequence[Record]) -> bool:
         """Return whether the batch fits in the stream with a wide margin for other publishers."""
-        found = await self._js.stream_info(self._stream)
+        found = await self._stream_info()
         config, state = found.config, found.state
         size = sum(map(_size, batch))
         return all(
@@ -419,11 +453,48 @@ class NatsSubject:
         if int(batch_id) != self._batch_id:
             return
         if message.headers and message.headers.get("Status") == "503":
-            self._acks[number] = {"error": {"description": "no stream matches the subject"}}
+            self._acks[number] = {"error": {"description": _NO_RESPONDER}}
         else:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._settled.set()
+
+
+def _sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:
+    """Translate an exception of the client into a sink error that names the cause.
+
+    The server does not respond to a forbidden request. It reports the violation separately.
+    """
+    for each in (error, *reported):
+        text = " ".join(str(each).split())
+        if "authorization" in text.lower() or isinstance(each, errors.InvalidUserCredentialsError):
+            return SinkRefused(f"{text}; check the user and password, or the token, in the URL")
+        if "permissions violation" in text.lower():
+            return SinkRefused(
+                f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "
+                "_INBOX.>"
+            )
+    if isinstance(error, TimeoutError):
+        return SinkUnavailable("the server did not respond within --timeout")
+    if isinstance(error, js_errors.ServiceUnavailableError):
+        if error.err_code is None or error.err_code in _NO_JETSTREAM:
+            return SinkUnavailable(
+                "JetStream is not running; enable it for the server (nats-server -js) and for the "
+                "user's account"
+            )
+        if error.err_code == 10008:
+            return SinkUnavailable(_NO_LEADER)
+    return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)
+
+
+def _connection_error(failures: Sequence[Exception]) -> SinkError:
+    """Return the error to raise when the connection to every server has failed."""
+    translated = list(map(_sink_error, failures))
+    for error in translated:
+        if isinstance(error, SinkRefused):
+            return error
+    causes = "; ".join(sorted(set(map(str, translated))))
+    return SinkUnavailable(f"no NATS server can be reached; check the hosts and ports ({causes})")
 
 
 def _discarding_limit(config: api.StreamConfig) -> str | None:

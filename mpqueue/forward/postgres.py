@@ -1,5 +1,7 @@
 """The PostgreSQL sink, for libpq URLs such as `postgresql://USER@HOST/DATABASE`.
 
+If the URL lists several hosts, libpq connects to the first one that accepts writes.
+
 The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's offset.
 Both are updated in one transaction. Readers can delete records without affecting the offset.
 
@@ -90,6 +92,7 @@ _REFUSALS = (
     "FATAL: database",
 )
 """Permanent connection errors. They are matched by text because they have no SQLSTATE."""
+_READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
 
 
 class PostgresTables:
@@ -101,6 +104,12 @@ class PostgresTables:
         self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
         self.prefetch: Callable[[], None] = lambda: None
         self._url = url
+        # An attribute such as "any" would let libpq choose the same standby on every connection.
+        self._wanted = given.get("target_session_attrs", "read-write")
+        if self._wanted not in ("read-write", "primary"):
+            raise ValueError(
+                f"target_session_attrs={self._wanted} can select a standby; remove it from the URL"
+            )
         self._options = options
         self._session: Any = None
         self._watchdog: Watchdog
@@ -117,6 +126,7 @@ class PostgresTables:
             self._session = psycopg.connect(
                 self._url,
                 autocommit=True,
+                target_session_attrs=self._wanted,
                 connect_timeout=math.ceil(self._options.timeout_s),
                 application_name=f"mpqueue forward {source.name}",
             )
@@ -288,7 +298,12 @@ class PostgresTables:
         except psycopg.Error as error:
             text = _line(error)
             if any(words in text for words in _REFUSALS):
-                raise SinkRefused(text) from error
+                raise SinkRefused(f"{text}; check the URL's user, password and database") from error
+            if any(words in text for words in _READ_ONLY):
+                text = (
+                    "no host in the URL accepts writes; promote a standby, or add the primary to "
+                    f"the URL's list of hosts ({text})"
+                )
             raise SinkUnavailable(text) from error
 
 

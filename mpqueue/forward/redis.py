@@ -1,4 +1,4 @@
-"""The Redis Streams sink, for `redis://HOST/DB`, `rediss://` and `redis+unix:///PATH?db=0`.
+"""The Redis Streams sink, for a single server, Redis Sentinel and Redis Cluster.
 
 Each queue writes to the stream `mpq:NAME:UUID`. A record becomes the entry EPOCH-(SEQ+1), with its
 body in the field `d` and any headers as JSON in `h`. The stream's last id serves as the offset,
@@ -7,39 +7,25 @@ because Redis accepts only higher ids and remembers the last id even after entri
 A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
 because at its memory limit Redis may reject one entry and accept a later one.
 
-The script first checks that the stream ends at the expected id. An automatic reconnect or a proxy
-can hide a failover to a server that has lost entries, and the next write would conceal that loss.
+The script first checks that the stream ends at the expected id. A proxy can hide a failover to a
+server that has lost entries, and the next write would conceal that loss.
 """
 
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import parse_qsl
 
-import redis
 from redis import exceptions as errors
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
+from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import redacted, split
 
 _OVERHEAD = 1 << 16
 _NO_ID = "0-0"
-_REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
-_OPTIONS = re.compile(
-    r"(db|port|protocol|max_connections|health_check_interval|ssl_min_version)=\d{1,9}"
-    r"|socket_(timeout|connect_timeout|read_size)=(?=.*[1-9])\d{0,9}(\.\d*)?"
-    r"|encoding=(?i:utf-?8|ascii|latin-?1)"
-    r"|(host|username|password|client_name|lib_name|lib_version|socket_keepalive|retry_on_timeout"
-    r"|(decode|legacy)_responses|encoding_errors|ssl_(?!min_version)\w+)=(?s:.*)"
-)
-"""The valid URL options. The client does not validate option values until it connects."""
 
 _ADD = """
 local last = '0-0'
@@ -69,27 +55,11 @@ class RedisStream:
     """A `Sink` that appends to a Redis stream."""
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        parts = split(url)
-        self.name = redacted(url)
-        if parts.scheme != "redis+unix" and not (parts.path.strip("/") or "0").isdecimal():
-            raise ValueError(f"{self.name}: the database must be a number, as in redis://HOST/0")
-        for option, value in parse_qsl(parts.query):
-            if not _OPTIONS.fullmatch(f"{option}={value}"):
-                raise ValueError(f"{self.name}: the option {option} is unknown or has a bad value")
+        self._primary = Primary(url, options.timeout_s)
+        self.name = self._primary.name
         self._options = options
-        self._client: Any = redis.Redis.from_url(
-            url.replace("redis+unix:", "unix:", 1),
-            socket_timeout=options.timeout_s,
-            socket_connect_timeout=options.timeout_s,
-            retry=Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
-        )
-        pool = self._client.connection_pool
-        pool.connection_kwargs["decode_responses"] = False  # XINFO returns binary bodies.
-        try:
-            pool.connection_class(**pool.connection_kwargs)  # Validates without connecting.
-        except (TypeError, errors.RedisError) as error:
-            raise ValueError(f"{self.name}: invalid URL option: {error}") from None
-        self._add = self._client.register_script(_ADD)
+        self._client: Any = None
+        self._add: Any = None
         self.unverified: list[str] = []
         self._warned = False
         self._key = ""
@@ -98,23 +68,26 @@ class RedisStream:
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
+        self.close()
         self._key = f"mpq:{source.name}:{source.uuid}"
         try:
+            self._client = self._primary.connect(self._key)
+            self._add = self._client.register_script(_ADD)
             self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             self._check_settings()
             self._check_stream()
-        except errors.RedisError as error:
-            raise _sink_error(error) from error
+        except FAILURES as error:
+            raise sink_error(error) from None
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         try:
             found = self._client.xinfo_stream(self._key)
-        except errors.RedisError as error:
+        except FAILURES as error:
             if "no such key" in str(error).lower():
                 self._last_id = _NO_ID
                 return None
-            raise _sink_error(error) from error
+            raise sink_error(error) from None
         last = self._last_id = found["last-generated-id"]
         epoch, _, number = (last.decode() if isinstance(last, bytes) else last).partition("-")
         return (int(epoch), int(number) - 1) if int(number) else None
@@ -133,15 +106,17 @@ class RedisStream:
             arguments += (f"{offset[0]}-{offset[1] + 1}", body, text)
         try:
             accepted = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
-        except errors.RedisError as error:
-            raise _sink_error(error) from error
+        except FAILURES as error:
+            raise sink_error(error) from None
         self._last_id = arguments[-3]
         return accepted
 
     def close(self) -> None:
         """Implement `Sink.close`."""
-        self._client.close()
-        self._client.connection_pool.disconnect()
+        if self._client is not None:
+            self._client.close()
+            self._client.connection_pool.disconnect()
+            self._client = None
 
     def _check_stream(self) -> None:
         """Raise if the stream cannot be written or is set to expire."""
@@ -161,6 +136,21 @@ class RedisStream:
                 "or pass --allow-weak"
             )
 
+    def _check_role(self, info: dict[str, Any]) -> None:
+        """Raise if the server is not a primary of the kind that the URL's scheme specifies."""
+        mode = info.get("redis_mode") or info.get("server_mode")
+        if mode == "sentinel":
+            raise SinkRefused(IS_SENTINEL)
+        if mode == "cluster" and self._primary.topology != "cluster":
+            raise SinkRefused(IS_CLUSTER)
+        # A failover may promote this replica, so the error is treated as temporary.
+        if info.get("role") == "slave":
+            primary = f"{info.get('master_host')}:{info.get('master_port')}"
+            text = f"the server is a replica of {primary}"
+            if self._primary.topology not in ("sentinel", "cluster"):
+                text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
+            raise SinkUnavailable(text)
+
     def _check_settings(self) -> None:
         """Refuse or warn about server settings that can lose accepted entries."""
         settings: dict[str, str] = {}
@@ -174,9 +164,7 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         except errors.ResponseError:
             info = {}
-        # A failover may promote this replica, so the error is treated as temporary.
-        if info.get("role") == "slave":
-            raise SinkUnavailable("the server is a replica; forward to the primary")
+        self._check_role(info)
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
         self.unverified = []
         if not policy:
@@ -200,18 +188,6 @@ class RedisStream:
                 f"{self.name}: the server has no append-only file, so a crash loses entries since "
                 "the last snapshot; run CONFIG SET appendonly yes, and set retain for the queue"
             )
-
-
-def _sink_error(error: Exception) -> Exception:
-    """Translate a Redis error into a sink error."""
-    text = " ".join(str(error).split())
-    if "HELLO must be called" in text:
-        return SinkRefused("the server requires a password; use redis://:PASSWORD@HOST")
-    refused = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
-    denied = "ACL failure" in text or "The user executing the script" in text
-    if isinstance(error, refused) or denied or text.startswith(_REFUSALS):
-        return SinkRefused(text)
-    return SinkUnavailable(text)
 
 
 make = RedisStream

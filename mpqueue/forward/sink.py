@@ -31,6 +31,10 @@ _MODULES = {
     "redis": "redis",
     "rediss": "redis",
     "redis+unix": "redis",
+    "redis+cluster": "redis",
+    "rediss+cluster": "redis",
+    "redis+sentinel": "redis",
+    "rediss+sentinel": "redis",
 }
 """Maps each built-in URL scheme to the module that defines its `make(url, options)`."""
 

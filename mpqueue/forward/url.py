@@ -14,44 +14,74 @@ _QUOTE = (
 def check(url: str) -> None:
     """Raise ValueError if a client could misparse the URL or leak its password in an error."""
     rest = url.partition("://")[2]
+    if re.search(r",\s*[\w+]+://", rest) or re.match("[^/?]*@[^/?]*,[^/?]*@", rest):
+        raise ValueError(
+            "list several hosts in one URL, as in SCHEME://USER:PASSWORD@HOST1:PORT,HOST2:PORT; "
+            "in a password, write @ as %40"
+        )
     secret, at, _ = re.split(r"\?\w+=", rest)[0].rpartition("@")
     if (at and ":" in secret and re.search("[/#]", secret)) or re.search(
         "%(?![0-9a-fA-F]{2})", url
     ):
         raise ValueError(_QUOTE)
     place = re.split("[/?]", rest[len(secret + at) :])[0]
+    # These messages omit the host, because a misparsed password can take its place.
     if place.count("[") != place.count("]"):
-        raise ValueError(f"invalid host {place!r}; enclose an IPv6 address in [ and ]")
+        raise ValueError("invalid host in the URL; enclose an IPv6 address in [ and ]")
     for host in place.split(","):
         try:
             host.partition(":")[0].partition("%")[0].encode("idna")
         except UnicodeError:
-            raise ValueError(f"invalid host {host!r}: a label is empty or too long") from None
+            raise ValueError("invalid host in the URL: a label is empty or too long") from None
 
 
-def split(url: str) -> SplitResult:
-    """Validate and split a URL for a client that parses it with urllib.
+def servers(url: str) -> list[SplitResult]:
+    """Validate a URL with a comma-separated list of hosts, and return one URL for each host.
 
     This is stricter than `check()`, because urllib also misparses a password that contains "?".
     """
+    before, hosts, after = _around_hosts(url)
+    check(url)
+    found = [_split(before + host + after) for host in hosts.split(",")]
+    for parts in found:
+        if len(found) > 1 and not parts.hostname:
+            raise ValueError("the URL's list of hosts has an empty entry; remove the extra comma")
+        try:
+            valid = parts.port != 0
+        except ValueError:  # If the host was omitted, the message contains the password.
+            valid = False
+        if not valid:
+            raise ValueError("a port in the URL is invalid; use a number from 1 to 65535")
+    return found
+
+
+def _around_hosts(url: str) -> tuple[str, str, str]:
+    """Return the text before the URL's hosts, the hosts, and the text after them."""
+    match = re.fullmatch(r"([^:]*://(?:[^/?#]*@)?)([^/?#]*)(.*)", url, re.DOTALL)
+    if match is None:
+        scheme = url.partition(":")[0]
+        return f"{scheme}:", "", url[len(scheme) + 1 :]
+    return match[1], match[2], match[3]
+
+
+def _split(url: str) -> SplitResult:
     try:
         parts = urlsplit(url)
     except ValueError:
         if "@" in url:
             raise ValueError(f"{_QUOTE}. Enclose an IPv6 address in [ and ]") from None
         raise
-    query = re.sub(r"(^|&)(password|username|client_name|ssl_\w+)=[^&]*", "", parts.query)
+    query = re.sub(r"(^|&)(\w*password|\w*username|client_name|ssl_\w+)=[^&]*", "", parts.query)
     if parts.netloc and "@" in parts.path + query + parts.fragment:
         raise ValueError(_QUOTE)
-    check(url)
     return parts
 
 
 def redacted(url: str) -> str:
     """Return the URL without its password and its query string, which may also contain secrets."""
-    parts = urlsplit(url)
-    place = parts.netloc.rpartition("@")
+    before, hosts, after = _around_hosts(url)
+    parts = urlsplit(before + after)
     # A user name without a password may be a secret token.
-    user, _, password = place[0].partition(":")
-    netloc = f"{user}@{place[2]}" if user and password else place[2]
+    user, _, password = parts.netloc.removesuffix("@").partition(":")
+    netloc = f"{user}@{hosts}" if user and password else hosts
     return urlunsplit((parts.scheme, netloc, parts.path, "", ""))

@@ -1,7 +1,7 @@
 """Fixtures that provide a SQLite database and a private PostgreSQL server.
 
-The server uses a temporary directory and listens only on a Unix socket. PostgreSQL refuses to run
-as root, so tests run by root start it as an unprivileged user.
+The server uses a temporary directory and by default listens only on a Unix socket. PostgreSQL
+refuses to run as root, so tests run by root start it as an unprivileged user.
 """
 
 from __future__ import annotations
@@ -44,8 +44,10 @@ def absent(reason: str) -> None:
 class Server:
     """A PostgreSQL server. Call kill() and then start() to simulate a crash and recovery."""
 
-    def __init__(self, bin_dir: Path) -> None:
+    def __init__(self, bin_dir: Path, port: int = 0, primary: Server | None = None) -> None:
+        """Start a server. It also listens on `port` and is a standby of `primary`, if given."""
         self._bin_dir = bin_dir
+        self._port = port
         # Use /tmp because socket paths are limited to 107 bytes and another user needs access.
         self._directory = Path(tempfile.mkdtemp(prefix="mpq-pg-", dir="/tmp"))
         self._user: dict[str, Any] = {}
@@ -56,8 +58,13 @@ class Server:
             self._user = {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
         self.data = self._directory / "data"
         words = ["-A", "trust", "-U", "tester", "--no-sync", "--no-locale", "-E", "UTF8"]
+        program = "initdb"
+        if primary is not None:
+            program, words = "pg_basebackup", ["-d", primary.conninfo, "-RN", "-c", "fast"]
+        elif port:
+            words += ["--auth-host", "scram-sha-256", "--wal-segsize", "1"]
         made = subprocess.run(
-            [bin_dir / "initdb", "-D", self.data, *words],
+            [bin_dir / program, "-D", self.data, *words],
             cwd=self._directory,
             capture_output=True,
             text=True,
@@ -66,6 +73,8 @@ class Server:
         assert made.returncode == 0, made.stdout + made.stderr
         self._log = (self._directory / "log").open("wb")
         self.conninfo = f"host={self._directory} user=tester dbname=postgres"
+        if port:
+            self.conninfo += f" port={port}"
         self.start()
 
     def start(self) -> None:
@@ -76,6 +85,10 @@ class Server:
             "shared_buffers": "16MB",
             "max_connections": "20",
         }
+        if self._port:
+            settings.update(
+                listen_addresses="127.0.0.1", port=str(self._port), wal_keep_size="64MB"
+            )
         # Stop the server automatically if the test process is killed.
         setpriv = shutil.which("setpriv")
         launcher = [setpriv, "--pdeathsig", "QUIT"] if setpriv else []

@@ -198,14 +198,16 @@ class Postgres(Broker):
     commit_markers = (b"c\0\0\0\4",)  # CopyDone
     too_large = 2 << 20
 
-    def __init__(self) -> None:
+    def __init__(self, port: int = 0, primary: Postgres | None = None) -> None:
         where = databases.binaries()
         assert where is not None
-        self.server = databases.Server(where)
+        self.port = port
+        self.server = databases.Server(where, port, primary.server if primary else None)
         self.url = f"postgresql:///postgres?host={self.server.data.parent}&user=tester"
-        with self.client() as client:
-            for statement in SQL.split(";;"):
-                client.execute(statement)
+        if primary is None:
+            with self.client() as client:
+                for statement in SQL.split(";;"):
+                    client.execute(statement)
 
     def client(self) -> Any:
         import psycopg
@@ -284,10 +286,12 @@ class Nats(Broker):
 
     arguments: tuple[str, ...] = ()
     """Additional command-line arguments for the server."""
+    settings = ""
+    """Additional lines for the server's configuration file."""
     credentials = ""
 
-    def __init__(self) -> None:
-        self._port = -1
+    def __init__(self, port: int = -1) -> None:
+        self._port = port
         super().__init__()
 
     def start(self) -> None:
@@ -300,7 +304,7 @@ class Nats(Broker):
             *self.arguments,
         ]
         settings = self.directory / "settings"
-        settings.write_text(f"max_payload: {self.too_large}\n")
+        settings.write_text(f"max_payload: {self.too_large}\n{self.settings}")
         self.process = spawn_server([*arguments, "-c", settings], self.log)
         self._wait_until_ready()
 
@@ -320,7 +324,7 @@ class Nats(Broker):
         except OSError:
             return False
 
-    def call(self, function: Callable[[Any], Any]) -> Any:
+    def call(self, function: Callable[[Any], Any], timeout: float = 5) -> Any:
         """Call an async function with a JetStream context and return its result.
 
         Raises OSError if the server or JetStream is unavailable.
@@ -334,7 +338,7 @@ class Nats(Broker):
             except (nats.errors.Error, OSError) as error:
                 raise OSError("cannot connect to the NATS server") from error
             try:
-                return await function(client.jetstream())
+                return await function(client.jetstream(timeout=timeout))
             except (nats.errors.NoRespondersError, nats.js.errors.ServiceUnavailableError) as error:
                 raise OSError("JetStream is not ready") from error
             finally:

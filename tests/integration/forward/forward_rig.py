@@ -27,16 +27,21 @@ def broker(request: pytest.FixtureRequest) -> Iterator[Broker]:
     yield from run_server(request.param)
 
 
-def run_server(kind: str) -> Iterator[Any]:
-    """Yield a running server and stop it afterward. Skip the test if it is not installed."""
+def run_server(kind: str, start: Callable[[], Any] | None = None) -> Iterator[Any]:
+    """Yield a running server and stop it afterward. Skip the test if it is not installed.
+
+    `start` replaces the default single server of that kind, for example with a cluster.
+    """
     broker_class, find, package, client = BROKERS[kind]
     if importlib.util.find_spec(client) is None:
         absent(f"{client} is not installed: pip install 'mpqueue[{kind}]'")
     if find() is None:
         absent(f"the server is not installed: apt-get install {package}")
-    running = broker_class()
-    yield running
-    running.stop()
+    running = (start or broker_class)()
+    try:
+        yield running
+    finally:
+        running.stop()
 
 
 @pytest.fixture

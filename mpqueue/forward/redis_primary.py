@@ -1,0 +1,210 @@
+"""Connect to the Redis primary that a URL refers to, directly or through Sentinel or Redis Cluster.
+
+The client library finds the primary, and the sink then keeps one connection to it. The library must
+not reconnect by itself, because the sink has to check each server before it writes to it.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlencode
+
+import redis
+from redis import exceptions as errors
+from redis.backoff import NoBackoff
+from redis.cluster import ClusterNode, RedisCluster
+from redis.connection import parse_url
+from redis.retry import Retry
+from redis.sentinel import MasterNotFoundError, Sentinel
+
+from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.url import redacted, servers
+
+Address = tuple[str, int]
+
+FAILURES = (errors.RedisError, errors.RedisClusterException)
+"""The base classes of the client's exceptions."""
+IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
+IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
+
+_OPTIONS = re.compile(
+    r"(db|port|protocol|max_connections|health_check_interval|ssl_min_version)=\d{1,9}"
+    r"|socket_(timeout|connect_timeout|read_size)=(?=.*[1-9])\d{0,9}(\.\d*)?"
+    r"|encoding=(?i:utf-?8|ascii|latin-?1)"
+    r"|(host|username|password|client_name|lib_name|lib_version|socket_keepalive|retry_on_timeout"
+    r"|(decode|legacy)_responses|encoding_errors|ssl_(?!min_version)\w+)=(?s:.*)"
+)
+"""The valid URL options. The client does not validate option values until it connects."""
+
+_REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
+_DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
+
+
+class Primary:
+    """The server, Sentinel group or cluster that a URL refers to."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        """Validate the URL without connecting, and raise ValueError if it is invalid."""
+        listed = servers(url)
+        parts = listed[0]
+        self.name = name = redacted(url)
+        scheme, _, self.topology = parts.scheme.partition("+")
+        query, path = parse_qsl(parts.query), parts.path
+        self._master_name = ""
+        self._sentinel_login: dict[str, str] = {}
+        if self.topology == "sentinel":
+            master_name, _, database = path.strip("/").partition("/")
+            self._master_name, path = unquote(master_name), f"/{database}"
+            if not master_name:
+                raise ValueError(f"{name}: add the master name, as in {parts.scheme}://HOST/NAME")
+            for option in ("username", "password"):
+                if value := dict(query).get(f"sentinel_{option}"):
+                    self._sentinel_login[option] = value
+                    query = [pair for pair in query if pair[0] != f"sentinel_{option}"]
+        if self.topology == "unix":
+            scheme = "unix"
+        elif not (path.strip("/") or "0").isdecimal():
+            raise ValueError(f"{name}: the database must be a number, as in redis://HOST/0")
+        for option, value in query:
+            if not _OPTIONS.fullmatch(f"{option}={value}"):
+                raise ValueError(f"{name}: the option {option} is unknown or has a bad value")
+        self._settings: dict[str, Any] = {
+            "socket_timeout": timeout_s,
+            "socket_connect_timeout": timeout_s,
+            **parse_url(f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"),  # type: ignore[no-untyped-call]
+            "retry": Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
+            "decode_responses": False,  # XINFO returns binary bodies.
+        }
+        try:
+            redis.ConnectionPool(**self._settings).make_connection()  # This does not connect.
+        except (TypeError, errors.RedisError) as error:
+            raise ValueError(f"{name}: invalid URL option: {error}") from None
+        if self.topology == "cluster" and self._settings.get("db"):
+            raise ValueError(f"{name}: Redis Cluster has only database 0; remove the number")
+        if len(listed) > 1 and self.topology not in ("sentinel", "cluster"):
+            raise ValueError(
+                f"{name}: a list of hosts requires redis+sentinel://HOSTS/MASTER_NAME or "
+                "redis+cluster://HOSTS"
+            )
+        port = 26379 if self.topology == "sentinel" else 6379
+        self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
+        self._discovered: list[Address] = []
+
+    def connect(self, key: str) -> Any:
+        """Return a client with a single connection to the current primary for `key`."""
+        settings = dict(self._settings)
+        if self.topology == "sentinel":
+            settings["host"], settings["port"] = self._ask_sentinels()
+        elif self.topology == "cluster":
+            settings["host"], settings["port"] = self._ask_cluster(key)
+        pool = redis.ConnectionPool(**settings)
+        return redis.Redis(connection_pool=pool, single_connection_client=True)
+
+    def _discovery_settings(self) -> dict[str, Any]:
+        """Return the settings that also apply to sentinels and to other nodes of a cluster."""
+        shared = ("socket_timeout", "socket_connect_timeout", "ssl_", "protocol", "retry")
+        settings = {key: value for key, value in self._settings.items() if key.startswith(shared)}
+        settings.pop("retry_on_timeout", None)
+        return {**settings, "ssl": self._settings.get("connection_class") is redis.SSLConnection}
+
+    def _ask_sentinels(self) -> Address:
+        settings = {**self._discovery_settings(), **self._sentinel_login}
+        group: Any = Sentinel(self._listed, sentinel_kwargs=settings)
+        try:
+            return group.discover_master(self._master_name)  # type: ignore[no-any-return]
+        except (MasterNotFoundError, errors.ResponseError, errors.InvalidResponse):
+            # The client's message does not distinguish the causes, and can contain the password.
+            raise self._explain_no_master(group.sentinels) from None
+        finally:
+            for sentinel in group.sentinels:
+                sentinel.close()
+
+    def _explain_no_master(self, sentinels: list[Any]) -> SinkError:
+        names: set[str] = set()
+        failures: list[SinkError] = []
+        for (host, port), sentinel in zip(self._listed, sentinels, strict=True):
+            try:
+                names.update(sentinel.sentinel_masters())
+            except errors.RedisError as error:
+                failures.append(_sentinel_error(f"{host}:{port}", error))
+        if self._master_name in names:
+            return SinkUnavailable(
+                f"the sentinels report that the primary of {self._master_name!r} is down, and have "
+                "not yet promoted a replica"
+            )
+        if len(failures) < len(sentinels):
+            return SinkRefused(
+                f"the sentinels do not monitor a master named {self._master_name!r}; use one of "
+                f"the names that they monitor: {', '.join(sorted(names)) or '(none)'}"
+            )
+        refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
+        return refusal or SinkUnavailable(f"no sentinel can be reached: {failures[0]}")
+
+    def _ask_cluster(self, key: str) -> Address:
+        settings = self._discovery_settings()
+        settings.update({name: self._settings.get(name) for name in ("username", "password")})
+        addresses = dict.fromkeys(self._listed + self._discovered)
+        nodes = [ClusterNode(*address) for address in addresses]  # type: ignore[no-untyped-call]
+        cluster: Any = RedisCluster(startup_nodes=nodes, require_full_coverage=False, **settings)
+        with closing(cluster):
+            self._discovered = [(node.host, node.port) for node in cluster.get_nodes()]
+            node = cluster.get_node_from_key(key)
+            return node.host, node.port
+
+
+def _sentinel_error(address: str, error: Exception) -> SinkError:
+    if isinstance(error, _DENIED) or "HELLO must be called" in str(error):
+        return SinkRefused(
+            f"the sentinel {address} denied access; check the URL's options sentinel_password and "
+            "sentinel_username, which are separate from the credentials for the primary"
+        )
+    if re.match("unknown command .sentinel", str(error), re.IGNORECASE):
+        return SinkRefused(
+            f"the server {address} is not a sentinel; list the sentinels, whose default port is "
+            "26379, or use redis://HOST:PORT"
+        )
+    return sink_error(error)
+
+
+def sink_error(error: BaseException) -> SinkError:
+    """Translate an exception of the client into a sink error that names the cause."""
+    if isinstance(error, errors.RedisClusterException) and error.__cause__:
+        error = error.__cause__
+    # The reply to an unknown command repeats its arguments, which can include the password.
+    text = " ".join(str(error).split()).partition(", with args beginning")[0]
+    if "HELLO must be called" in text or text.startswith("Authentication required"):
+        return SinkRefused("the server requires a password; add :PASSWORD@ before the URL's host")
+    if isinstance(error, errors.AuthenticationError):
+        return SinkRefused(f"{text.rstrip('.')}; check the user name and password in the URL")
+    denied = "ACL failure" in text or "The user executing the script" in text
+    if isinstance(error, _DENIED) or denied or text.startswith(_REFUSALS):
+        return SinkRefused(text)
+    if "SELECT is not allowed in cluster mode" in text:
+        return SinkRefused(IS_CLUSTER)
+    if re.match("unknown command .select", text, re.IGNORECASE):
+        return SinkRefused(IS_SENTINEL)
+    if "Cluster mode is not enabled" in text:
+        return SinkRefused(
+            "the server is not a Redis Cluster node, or the user may not run CLUSTER SLOTS; use "
+            "redis:// for a single server and redis+sentinel:// for a sentinel"
+        )
+    if isinstance(error, errors.InvalidResponse):
+        return SinkRefused("the server does not use the Redis protocol; check the URL's port")
+    if isinstance(error, errors.MovedError):
+        return SinkUnavailable(
+            f"Redis Cluster has assigned the stream to {error.host}:{error.port}; a "
+            "redis+cluster:// URL follows such changes"
+        )
+    if isinstance(error, errors.AskError):
+        return SinkUnavailable(
+            f"Redis Cluster is migrating the stream's slot to {error.host}:{error.port}; if the "
+            "migration was interrupted, run redis-cli --cluster fix"
+        )
+    if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
+        return SinkUnavailable(
+            "the cluster is down because a slot has no primary; if no failover is in progress, run "
+            "redis-cli --cluster check"
+        )
+    return SinkUnavailable(text)

@@ -1,0 +1,168 @@
+"""Forwarding survives the failover of a replicated broker.
+
+Two queues are forwarded under load while the leader is killed repeatedly. Before every third kill,
+replication is stalled, so that an asynchronous broker loses thousands of confirmed items. One queue
+retains its acked items and must deliver each item once. The other must count its losses exactly.
+MPQ_FAILOVER_KILLS sets the number of kills for each topology.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from clusters import CLUSTERS, Cluster
+from forward_rig import Forward, bodies, forward, run_server
+
+__all__ = ["forward"]  # a fixture
+
+KILLS = int(os.environ.get("MPQ_FAILOVER_KILLS", 3))
+LAG = 2000  # These items fill more segments than a queue keeps without `retain`.
+
+
+@pytest.fixture(params=sorted(CLUSTERS))
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    topology = CLUSTERS[request.param]
+    yield from run_server(topology.kind, topology)
+
+
+class Pipeline:
+    """A queue, its forwarder, and a producer that keeps the queue full while `load` is set."""
+
+    def __init__(self, q: mpqueue.Queue, url: str, forward: Forward) -> None:
+        self.q = q
+        self.accepted: list[bytes] = []
+        self.load = threading.Event()
+        self.log = ""
+        self.codes: list[int] = []
+        arguments = ["--create", "--name", "spool", "--timeout", "2s", "--retry-timeout", "10m"]
+        self._start = lambda: forward(url, *arguments, path=q.path)
+        self._producer = threading.Thread(target=self._produce, daemon=True)
+        self._producer.start()
+        self.start_forwarder()
+
+    def start_forwarder(self) -> None:
+        self._reader = threading.Thread(target=self._read, args=[self._start()], daemon=True)
+        self._reader.start()
+
+    def await_acks(self, total: int) -> None:
+        """Wait until the forwarder has acked `total` items."""
+        while self.q.stats().items_acked < total:
+            assert self._reader.is_alive(), self.log
+            time.sleep(0.005)
+
+    def seal(self) -> None:
+        """Stop the producer. The forwarder exits when the queue is empty."""
+        self.q.seal()
+        self.load.set()
+        self._producer.join()
+
+    def await_exit(self) -> None:
+        self._reader.join()
+
+    def total(self, label: str) -> int:
+        """Return the sum of a number in the summaries that the forwarder has printed."""
+        summaries = "".join(re.findall(r"\d+ sent, .*", self.log))
+        return sum(map(int, re.findall(rf"(\d+) {label}", summaries)))
+
+    def _produce(self) -> None:
+        while self.load.wait():
+            batch = [b"%-400d" % (len(self.accepted) + number) for number in range(20)]
+            try:
+                self.q.put_many(batch)
+            except mpqueue.Sealed:
+                return
+            self.accepted += batch
+
+    def _read(self, process: subprocess.Popen[str]) -> None:
+        for line in process.stderr:
+            print(f"{Path(self.q.path).name}: {line}", end="")
+            self.log += line
+        self.codes.append(process.wait())
+
+
+def queues(cluster: Cluster, directory: Path, **options: object) -> Iterator[mpqueue.Queue]:
+    """Create queues until one has the leader that the test kills."""
+    directory.mkdir()
+    for number in itertools.count():
+        path = directory / f"{directory.name}-{number}"
+        with mpqueue.Queue(path, capacity=600, segment_size=1 << 17, **options) as q:
+            if cluster.serves(q.uuid):
+                yield q
+                return
+
+
+@pytest.fixture
+def retaining(cluster: Cluster, tmp_path: Path) -> Iterator[mpqueue.Queue]:
+    yield from queues(cluster, tmp_path / "retaining", retain=3600)
+
+
+@pytest.fixture
+def plain(cluster: Cluster, tmp_path: Path) -> Iterator[mpqueue.Queue]:
+    yield from queues(cluster, tmp_path / "plain")
+
+
+def run_load(pipelines: list[Pipeline], items: int) -> None:
+    """Start the producers, and return when each forwarder has acked `items` new items."""
+    totals = [len(each.accepted) + items for each in pipelines]
+    for each in pipelines:
+        each.load.set()
+    for each, total in zip(pipelines, totals, strict=True):
+        each.await_acks(total)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(120 + 60 * KILLS)
+def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
+    cluster: Cluster, retaining: mpqueue.Queue, plain: mpqueue.Queue, forward: Forward, seed: int
+) -> None:
+    rng = random.Random(seed)
+    safe, lossy = both = [Pipeline(q, cluster.url, forward) for q in (retaining, plain)]
+    try:
+        for turn in range(KILLS):
+            leader = cluster.leader()
+            stalled = turn % 3 == 1
+            with cluster.lagging(leader) if stalled else contextlib.nullcontext():
+                run_load(both, LAG if stalled else rng.randrange(1, 600))
+                time.sleep(rng.random() / 50)  # Vary the timing of the kill.
+                leader.kill()
+            for each in both:
+                each.load.clear()
+            cluster.fail_over(leader)
+            for each in both:
+                each.await_acks(len(each.accepted))
+            cluster.rejoin(leader)
+        run_load(both, 1)
+    finally:
+        for each in both:
+            each.seal()
+    for each in both:
+        each.await_exit()
+    cluster.leader()  # A busy machine may have caused one more failover, so forward again.
+    for each in both:
+        each.start_forwarder()
+        each.await_exit()
+        assert "secret" not in each.log
+
+    assert bodies(cluster, retaining) == safe.accepted
+    assert (safe.codes, safe.total("lost")) == ([0, 0], 0)
+    stored = bodies(cluster, plain)
+    missing = set(lossy.accepted) - set(stored)
+    assert stored == [item for item in lossy.accepted if item not in missing]
+    assert lossy.total("lost") == len(missing)
+    assert bool(missing) == bool(safe.total("resent")) == (not cluster.synchronous)
+    print(
+        f"{KILLS} kills; with retain: {len(safe.accepted)} items, {safe.total('resent')} resent; "
+        f"without: {len(lossy.accepted)} items, {len(missing)} lost and counted"
+    )
