@@ -123,8 +123,14 @@ static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 static bool may_retain(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    return mpq_load(control->retain_ns) != 0 && mpq_load(control->space_waiting) == 0 &&
-           mpq_ring_has_space(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 2);
+    if (mpq_load(control->retain_ns) == 0)
+        return false;
+    uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
+    /* A waiting producer may have an item that is too large for the prepared segments. It may also
+     * be waiting because of `capacity` or `max_bytes`, which acked items do not count toward. */
+    while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
+        needed++;
+    return mpq_ring_has_space(queue, needed);
 }
 
 /* Returns true if the `retain` option requires a settled segment to be kept for longer. The

@@ -229,6 +229,23 @@ def test_settled_segments_after_a_held_item_are_reclaimed(spool: Path, retain: i
         assert first not in segment_files(spool)
 
 
+@pytest.mark.parametrize("limit", [{"capacity": 2}, {"max_bytes": 60_000}])
+def test_put_that_exceeds_a_depth_limit_does_not_end_retention(
+    spool: Path, limit: dict[str, int]
+) -> None:
+    """Deleting acked items would not let the put succeed."""
+    options = {"segment_size": 1 << 16, "max_segments": 64, "keep_segments": 0, "retain": HOUR}
+    with mpqueue.Queue(spool, **options, **limit) as q, q.consumer() as c:
+        pass_items(q, c, 10, size=25_000)
+        c.checkpoint()
+        first = segment_files(spool)[0]
+        q.put_many([bytes(25_000)] * 2, atomic=False)
+        with pytest.raises(mpqueue.Full):
+            q.put_nowait(bytes(25_000))
+        c.checkpoint()
+        assert first in segment_files(spool)
+
+
 def test_deduplication_keys_survive_reclamation_around_a_held_item(
     spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
