@@ -40,7 +40,7 @@ from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkError, SinkOptions, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import redacted, servers
+from mpqueue.forward.url import combine, redacted, servers
 
 T = TypeVar("T")
 
@@ -57,6 +57,7 @@ _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for 
 _TOO_FEW_SERVERS = (10005, 10023)
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 _NO_OFFSET: Offset = (0, 0)
+_FORBIDDEN = "permissions violation"
 _NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
 _NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
 
@@ -139,7 +140,7 @@ class NatsSubject:
         try:
             return future.result(timeout_s)
         except CancelledError:
-            raise SinkUnavailable("the connection was closed") from None
+            raise _sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
             raise _sink_error(error, self._failures) from error
         finally:
@@ -152,8 +153,10 @@ class NatsSubject:
 
         async def on_error(error: Exception) -> None:
             self._failures.append(error)
+            if _FORBIDDEN in str(error).lower():
+                await stop_waiting()
 
-        async def on_close() -> None:
+        async def stop_waiting() -> None:
             if self._writing is not None:  # The client would otherwise wait for the timeout.
                 self._writing.cancel()
 
@@ -166,14 +169,16 @@ class NatsSubject:
                 reconnect_time_wait=0,
                 connect_timeout=self._options.timeout_s,
                 error_cb=on_error,
-                closed_cb=on_close,
+                closed_cb=stop_waiting,
                 name=self._subject,
             )
         except errors.NoServersError:
-            raise _connection_error(self._failures) from None
+            failures = list(map(_sink_error, self._failures))
+            raise combine(failures, "no NATS server can be reached") from None
         # The option made the client try every server. From now on it must not reconnect, because
         # it would continue a batch of which some messages were lost.
         self._client.options["allow_reconnect"] = False
+        self._failures.clear()
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
@@ -469,7 +474,7 @@ def _sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErr
         text = " ".join(str(each).split())
         if "authorization" in text.lower() or isinstance(each, errors.InvalidUserCredentialsError):
             return SinkRefused(f"{text}; check the user and password, or the token, in the URL")
-        if "permissions violation" in text.lower():
+        if _FORBIDDEN in text.lower():
             return SinkRefused(
                 f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "
                 "_INBOX.>"
@@ -485,16 +490,6 @@ def _sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErr
         if error.err_code == 10008:
             return SinkUnavailable(_NO_LEADER)
     return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)
-
-
-def _connection_error(failures: Sequence[Exception]) -> SinkError:
-    """Return the error to raise when the connection to every server has failed."""
-    translated = list(map(_sink_error, failures))
-    for error in translated:
-        if isinstance(error, SinkRefused):
-            return error
-    causes = "; ".join(sorted(set(map(str, translated))))
-    return SinkUnavailable(f"no NATS server can be reached; check the hosts and ports ({causes})")
 
 
 def _discarding_limit(config: api.StreamConfig) -> str | None:

@@ -6,6 +6,7 @@ not reconnect by itself, because the sink has to check each server before it wri
 
 from __future__ import annotations
 
+import random
 import re
 from contextlib import closing
 from typing import Any
@@ -14,13 +15,13 @@ from urllib.parse import parse_qsl, unquote, urlencode
 import redis
 from redis import exceptions as errors
 from redis.backoff import NoBackoff
-from redis.cluster import ClusterNode, RedisCluster
+from redis.cluster import RedisCluster
 from redis.connection import parse_url
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel
 
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
-from mpqueue.forward.url import redacted, servers
+from mpqueue.forward.url import combine, redacted, servers
 
 Address = tuple[str, int]
 
@@ -29,6 +30,10 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
+_CLUSTER_DOWN = (
+    "the cluster is down because a slot has no primary; if no failover is in progress, run "
+    "redis-cli --cluster check"
+)
 _OPTIONS = re.compile(
     r"(db|port|protocol|max_connections|health_check_interval|ssl_min_version)=\d{1,9}"
     r"|socket_(timeout|connect_timeout|read_size)=(?=.*[1-9])\d{0,9}(\.\d*)?"
@@ -139,19 +144,28 @@ class Primary:
                 f"the sentinels do not monitor a master named {self._master_name!r}; use one of "
                 f"the names that they monitor: {', '.join(sorted(names)) or '(none)'}"
             )
-        refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
-        return refusal or SinkUnavailable(f"no sentinel can be reached: {failures[0]}")
+        return combine(failures, "no sentinel can be reached")
 
     def _ask_cluster(self, key: str) -> Address:
         settings = self._discovery_settings()
         settings.update({name: self._settings.get(name) for name in ("username", "password")})
-        addresses = dict.fromkeys(self._listed + self._discovered)
-        nodes = [ClusterNode(*address) for address in addresses]  # type: ignore[no-untyped-call]
-        cluster: Any = RedisCluster(startup_nodes=nodes, require_full_coverage=False, **settings)
-        with closing(cluster):
-            self._discovered = [(node.host, node.port) for node in cluster.get_nodes()]
-            node = cluster.get_node_from_key(key)
-            return node.host, node.port
+        # Ask one node at a time, because the client reports only the last node's error. The order
+        # is random, so that a node with an outdated view is not asked first on every attempt.
+        addresses = list({*self._listed, *self._discovered})
+        random.shuffle(addresses)
+        failures: list[SinkError] = []
+        for host, port in addresses:
+            try:
+                cluster: Any = RedisCluster(host, port, require_full_coverage=False, **settings)
+                with closing(cluster):
+                    self._discovered = [(node.host, node.port) for node in cluster.get_nodes()]
+                    node = cluster.get_node_from_key(key)
+                    return node.host, node.port
+            except IndexError:  # The client raises this if no slot has been assigned.
+                failures.append(SinkUnavailable(_CLUSTER_DOWN))
+            except FAILURES as error:
+                failures.append(sink_error(error))
+        raise combine(failures, "no node of the cluster can name the stream's primary")
 
 
 def _sentinel_error(address: str, error: Exception) -> SinkError:
@@ -203,8 +217,5 @@ def sink_error(error: BaseException) -> SinkError:
             "migration was interrupted, run redis-cli --cluster fix"
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
-        return SinkUnavailable(
-            "the cluster is down because a slot has no primary; if no failover is in progress, run "
-            "redis-cli --cluster check"
-        )
+        return SinkUnavailable(_CLUSTER_DOWN)
     return SinkUnavailable(text)

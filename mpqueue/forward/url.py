@@ -1,9 +1,12 @@
-"""Validate sink URLs before a client library parses them, and redact them for display."""
+"""Validate sink URLs before a client library parses them, split their hosts, and redact them."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from urllib.parse import SplitResult, urlsplit, urlunsplit
+
+from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 
 _QUOTE = (
     "special characters in the URL's password must be percent-encoded; for example, write "
@@ -53,6 +56,15 @@ def servers(url: str) -> list[SplitResult]:
         if not valid:
             raise ValueError("a port in the URL is invalid; use a number from 1 to 65535")
     return found
+
+
+def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
+    """Return the error to raise when every server of a URL has failed.
+
+    A refusal, such as a wrong password, takes precedence over servers that are merely down.
+    """
+    refusal = next((each for each in failures if isinstance(each, SinkRefused)), None)
+    return refusal or SinkUnavailable(f"{summary} ({'; '.join(sorted(set(map(str, failures))))})")
 
 
 def _around_hosts(url: str) -> tuple[str, str, str]:

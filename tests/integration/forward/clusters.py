@@ -219,12 +219,17 @@ class RedisSentinel(_RedisDeployment):
 class RedisCluster(_RedisDeployment):
     """Three primaries with one replica each. The leader is the owner of the first slots."""
 
+    def __init__(self, failover: bool = True) -> None:
+        """Start the cluster. Without `failover`, it has no replicas and tolerates slow nodes."""
+        self._size, self._timeout_ms = (6, 1000) if failover else (3, 60_000)
+        super().__init__()
+
     def _start(self) -> None:
         settings = (
-            "cluster-enabled yes; cluster-node-timeout 1000; cluster-replica-validity-factor 0; "
-            "cluster-allow-replica-migration no; cluster-port "
+            f"cluster-enabled yes; cluster-node-timeout {self._timeout_ms}; "
+            "cluster-replica-validity-factor 0; cluster-allow-replica-migration no; cluster-port "
         )
-        buses = [self._port() for _ in range(6)]
+        buses = [self._port() for _ in range(self._size)]
         self.nodes = [self._own(RedisNode(self._port(), f"{settings}{bus}")) for bus in buses]
         for number, node in enumerate(self.nodes[:3]):
             node.run("CLUSTER SET-CONFIG-EPOCH", number + 1)
@@ -237,12 +242,12 @@ class RedisCluster(_RedisDeployment):
                     if f"127.0.0.1:{other.port}" not in known:
                         node.run("CLUSTER MEET", "127.0.0.1", other.port, bus)
             return all(
-                sum("handshake" not in peer["flags"] for peer in view.values()) == 6
+                sum("handshake" not in peer["flags"] for peer in view.values()) == self._size
                 for view in (node.run("CLUSTER NODES") for node in self.nodes)
             )
 
         self._poll(meet)
-        for primary, replica in zip(self.nodes[:3], self.nodes[3:], strict=True):
+        for primary, replica in zip(self.nodes[:3], self.nodes[3:], strict=False):
             replica.run("CLUSTER REPLICATE", primary.run("CLUSTER MYID"))
         self.url = f"redis+cluster://:{PASSWORD}@{hosts(self.nodes)}"
 
@@ -270,7 +275,7 @@ class RedisCluster(_RedisDeployment):
             flags = [peer["flags"] for peer in node.run("CLUSTER NODES").values()]
             if (
                 node.run("CLUSTER INFO")["cluster_state"] != "ok"
-                or sum("slave" in each for each in flags) != 3
+                or sum("slave" in each for each in flags) != self._size - 3
                 or any("fail" in each for each in flags)
                 or node.run("INFO").get("master_link_status") == "down"
             ):

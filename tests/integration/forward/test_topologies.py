@@ -1,0 +1,252 @@
+"""A URL that does not match the broker's topology causes an error that names the remedy.
+
+Every refusal must leave the item in the queue, and no message may contain a password.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import mpqueue
+from brokers import Nats
+from clusters import (
+    PASSWORD,
+    SENTINEL_PASSWORD,
+    Cluster,
+    NatsCluster,
+    PostgresPair,
+    RedisCluster,
+    RedisNode,
+    hosts,
+    poll,
+)
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
+
+__all__ = ["forward_once"]  # a fixture
+
+Refused = Callable[..., str]
+CLOSED = "127.0.0.1:1"
+RETRY = ("--retry-timeout", "10m", "--timeout", "2s")
+
+
+class RedisRoles(Cluster):
+    """One Redis server for each role."""
+
+    def _start(self) -> None:
+        def start(settings: str, sentinel: bool = False) -> RedisNode:
+            return self._own(RedisNode(self._port(), settings, sentinel))
+
+        self.primary = start("")
+        self.replica = start("replicaof 127.0.0.1 1")
+        self.node = start(f"cluster-enabled yes; cluster-port {self._port()}")
+        self.sentinel = start(
+            f"sentinel monitor main 127.0.0.1 {self.primary.port} 1; "
+            f"sentinel auth-pass main {PASSWORD}; sentinel monitor dead 127.0.0.1 1 2; "
+            "sentinel down-after-milliseconds dead 1",
+            sentinel=True,
+        )
+
+    def expand(self, template: str) -> str:
+        """Replace the names of roles with addresses, and PASS and SPASS with passwords."""
+        for role in ("primary", "replica", "node", "sentinel"):
+            template = template.replace(role.upper(), hosts([getattr(self, role)]))
+        return template.replace("SPASS", SENTINEL_PASSWORD).replace("PASS", PASSWORD)
+
+
+@pytest.fixture(scope="module")
+def redis() -> Iterator[RedisRoles]:
+    yield from run_server("redis", RedisRoles)
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue) -> mpqueue.Queue:
+    queue = open_queue()
+    queue.put(b"item")
+    return queue
+
+
+@pytest.fixture
+def refused(q: mpqueue.Queue, forward_once: ForwardOnce) -> Refused:
+    """Provide a function that expects the forwarder to fail, and returns its message."""
+
+    def run(url: str, code: int, *arguments: str) -> str:
+        text = forward_once(url, "--create", *arguments, code=code)
+        assert len(q) == 1
+        assert "secret" not in text
+        return text
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("url", "code", "why"),
+    [
+        ("redis://:PASS@NODE", 7, "use redis+cluster://"),
+        ("redis://:PASS@NODE/1", 7, "use redis+cluster://"),
+        ("redis://:SPASS@SENTINEL", 7, "use redis+sentinel://"),
+        ("redis://:SPASS@SENTINEL/1", 7, "use redis+sentinel://"),
+        ("redis://:PASS@REPLICA", 74, "a replica of 127.0.0.1:1; forward to the primary"),
+        ("redis://:PASS@PRIMARY,REPLICA", 2, "a list of hosts requires redis+sentinel://"),
+        ("redis+cluster://:PASS@PRIMARY", 7, "not a Redis Cluster node"),
+        ("redis+cluster://:SPASS@SENTINEL", 7, "not a Redis Cluster node"),
+        ("redis+cluster://:PASS@NODE", 74, "a slot has no primary"),
+        ("redis+cluster://:PASS@NODE/1", 2, "only database 0"),
+        ("redis+cluster://NODE", 7, "requires a password"),
+        ("redis+cluster://:secret@NODE", 7, "check the user name and password"),
+        (f"redis+cluster://:secret@NODE,{CLOSED}", 7, "check the user name and password"),
+        (f"redis+cluster://:secret@{CLOSED},NODE", 7, "check the user name and password"),
+        (f"redis+cluster://:PASS@{CLOSED},[::1]:1", 74, "no node of the cluster can name"),
+        ("redis+sentinel://:PASS@SENTINEL", 2, "add the master name"),
+        ("redis+sentinel://:PASS@SENTINEL/main/x", 2, "must be a number"),
+        ("redis+sentinel://:PASS@SENTINEL/main", 7, "sentinel_password"),
+        (f"redis+sentinel://SENTINEL,{CLOSED}/main?sentinel_password=secret", 7, "denied access"),
+        ("redis+sentinel://:secret@SENTINEL/main?sentinel_password=SPASS", 7, "check the user"),
+        ("redis+sentinel://:PASS@SENTINEL/mian?sentinel_password=SPASS", 7, "monitor: dead, main"),
+        ("redis+sentinel://:PASS@PRIMARY/main?sentinel_password=PASS", 7, "is not a sentinel"),
+        (f"redis+sentinel://:PASS@{CLOSED}/main", 74, "no sentinel can be reached"),
+        ("rediss+sentinel://:PASS@h,/main", 2, "extra comma"),
+        ("redis+cluster://:PASS@h1,redis://:PASS@h2", 2, "list several hosts in one URL"),
+        ("postgresql://h1/db?sslmode=x,postgresql://me:PASS@h2", 2, "list several hosts"),
+        ("postgresql://me:PASS@h1,h2/db?target_session_attrs=any", 2, "can select a standby"),
+        ("nats://PASS@h1,me:PASS@h2", 2, "list several hosts in one URL"),
+        ("nats://h1,nats://me:PASS", 2, "a port in the URL is invalid"),
+        (f"nats://me:PASS@{CLOSED},nats://PASS@{CLOSED}", 74, "no NATS server can be reached"),
+    ],
+)
+def test_wrong_url_is_explained(
+    redis: RedisRoles, refused: Refused, url: str, code: int, why: str
+) -> None:
+    assert why in refused(redis.expand(url), code)
+
+
+def test_sentinel_without_a_live_primary_is_unavailable(
+    redis: RedisRoles, refused: Refused
+) -> None:
+    with redis.sentinel.client() as client:
+        poll(lambda: client.sentinel_masters()["dead"]["is_sdown"])
+    url = redis.expand("redis+sentinel://:PASS@SENTINEL/dead?sentinel_password=SPASS")
+    assert "have not yet promoted a replica" in refused(url, 74)
+
+
+def test_primary_found_by_a_sentinel_is_checked_and_used(
+    redis: RedisRoles, q: mpqueue.Queue, refused: Refused, forward_once: ForwardOnce
+) -> None:
+    url = redis.expand(f"redis+sentinel://:PASS@{CLOSED},SENTINEL/main/3?sentinel_password=SPASS")
+    redis.primary.run("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    assert "noeviction" in refused(url, 7)
+    redis.primary.run("CONFIG", "SET", "maxmemory-policy", "noeviction")
+    assert "1 sent" in forward_once(url)
+    assert redis.primary.run("INFO")["db3"]["keys"] == 1
+
+
+def test_redis_client_does_not_reconnect_without_the_checks(redis: RedisRoles) -> None:
+    with contextlib.closing(open_sink(redis.primary.url)) as sink:
+        sink.open(Source("0" * 32, "spool", "host", None))
+        redis.primary.run("CLIENT KILL TYPE normal")
+        with pytest.raises(SinkUnavailable):
+            sink.write([Record((1, 1), b"item", {}, 1e9)])
+
+
+@given(
+    st.sampled_from(["redis+sentinel", "redis+cluster", "nats", "postgresql"]),
+    st.lists(st.sampled_from([*"@,:/?#[]%=&. 1", "nats://", "secret"]), max_size=6).map("".join),
+    st.sampled_from(["me:{}@h1:1,h2:2", ":{}@[::1]:1,h2/0", "me:{0}@h1,me:{0}@h2"]),
+)
+def test_no_password_appears_in_the_name_or_the_error(scheme: str, word: str, rest: str) -> None:
+    try:
+        text = open_sink(f"{scheme}://{rest.format(word)}").name
+    except ValueError as error:
+        text = str(error)
+    assert "secret" not in text
+
+
+def test_nats_server_without_jetstream_is_explained(refused: Refused) -> None:
+    class Plain(Nats):
+        arguments = ("-js=false",)
+
+        def call(self, function: Any, timeout: float = 5) -> Any:
+            return True  # The server is ready as soon as its port is open.
+
+    for server in run_server("nats", Plain):
+        assert "nats-server -js" in refused(server.url, 74)
+        assert "check the URL's port" in refused(server.url.replace("nats:", "redis:"), 7)
+
+
+def test_forbidden_nats_subject_is_explained(refused: Refused) -> None:
+    class Guarded(Nats):
+        credentials = f"me:{PASSWORD}"
+        settings = (
+            f"authorization {{users: [{{user: me, password: '{PASSWORD}', "
+            "permissions: {publish: {deny: 'mpq.>'}}}]}"
+        )
+
+    for server in run_server("nats", Guarded):
+        url = server.url.replace("//", f"//{server.credentials}@{CLOSED},")
+        assert "permit the user to publish" in refused(url, 7)
+        assert "check the user and password" in refused(url.replace(PASSWORD, "secret"), 7)
+
+
+@pytest.mark.exhaustive
+def test_postgres_hosts_are_searched_for_the_primary(
+    q: mpqueue.Queue, refused: Refused, forward_once: ForwardOnce
+) -> None:
+    for pair in run_server("postgres", PostgresPair):
+        standby, primary = pair.nodes
+        url = f"postgresql://tester:{PASSWORD}@{{}}/postgres".format
+        for listed in (hosts([standby]), f"{hosts([standby])},{CLOSED}"):
+            assert "promote a standby, or add the primary" in refused(url(listed), 74)
+        wrong = url(f"{hosts([primary])},{CLOSED}").replace(PASSWORD, "secret")
+        assert "authentication failed" in refused(wrong, 7)
+        assert "1 sent" in forward_once(url(f"{CLOSED},{hosts(pair.nodes)}"), "--create")
+
+
+@pytest.mark.exhaustive
+def test_redis_stream_is_followed_to_another_shard(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    key = f"mpq:spool:{q.uuid}"
+    for cluster in run_server("redis", partial(RedisCluster, failover=False)):
+        cluster.leader()
+        slot = cluster.slot(q.uuid)
+        source = cluster.nodes[sum(slot >= 16384 * n // 3 for n in (1, 2))]
+        target = next(node for node in cluster.nodes if node is not source)
+        url = f"redis+cluster://:{PASSWORD}@{hosts([target])}"
+        q.put(b"1")
+        forward_once(url)
+        q.put(b"2")
+        target.run("CLUSTER SETSLOT", slot, "IMPORTING", source.run("CLUSTER MYID"))
+        source.run("CLUSTER SETSLOT", slot, "MIGRATING", target.run("CLUSTER MYID"))
+        source.run("MIGRATE", "127.0.0.1", target.port, key, 0, 60_000, "AUTH", PASSWORD)
+        assert "migrating the stream's slot" in forward_once(url, code=74)
+        for node in (target, source):
+            node.run("CLUSTER SETSLOT", slot, "NODE", target.run("CLUSTER MYID"))
+        target.run("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        assert "noeviction" in forward_once(url, code=7)
+        target.run("CONFIG", "SET", "maxmemory-policy", "noeviction")
+        assert "1 sent, 0 skipped, 0 resent" in forward_once(url)
+        assert bodies(target, q) == [b"1", b"2"]
+
+
+@pytest.mark.exhaustive
+def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    for cluster in run_server("nats", NatsCluster):
+        first, second, _ = cluster.nodes
+        forward_once(cluster.url, "--create", *RETRY)
+        assert cluster.ask(first, lambda js: js.stream_info("mpq")).config.num_replicas == 3
+        cluster.ask(first, lambda js: js.delete_stream("mpq"))
+        cluster.ask(first, lambda js: js.add_stream(name="single", subjects=["mpq.>"]))
+        login = f"nats://me:{PASSWORD}@"
+        url = f"{login}{CLOSED},{login}{hosts([second])}"
+        assert "--replicas 3" in forward_once(url, "--name", "other", *RETRY)
