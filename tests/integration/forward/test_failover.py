@@ -87,7 +87,7 @@ class Pipeline:
 
     def _read(self, process: subprocess.Popen[str]) -> None:
         for line in process.stderr:
-            print(f"{Path(self.q.path).name}: {line}", end="")
+            print(f"{time.strftime('%X')} {Path(self.q.path).name}: {line}", end="")
             self.log += line
         self.codes.append(process.wait())
 
@@ -137,9 +137,11 @@ def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
                 run_load(both, LAG if stalled else rng.randrange(1, 600))
                 time.sleep(rng.random() / 50)  # Vary the timing of the kill.
                 leader.kill()
+            print(f"{time.strftime('%X')} kill {turn + 1}")
             for each in both:
                 each.load.clear()
             cluster.fail_over(leader)
+            print(f"{time.strftime('%X')} a new leader has taken over")
             for each in both:
                 each.await_acks(len(each.accepted))
             cluster.rejoin(leader)
