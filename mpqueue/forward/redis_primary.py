@@ -75,10 +75,11 @@ class Primary:
         for option, value in query:
             if not _OPTIONS.fullmatch(f"{option}={value}"):
                 raise ValueError(f"{name}: the option {option} is unknown or has a bad value")
+        first = f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"
         self._settings: dict[str, Any] = {
             "socket_timeout": timeout_s,
             "socket_connect_timeout": timeout_s,
-            **parse_url(f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"),  # type: ignore[no-untyped-call]
+            **parse_url(first),  # type: ignore[no-untyped-call]
             "retry": Retry(NoBackoff(), 0),  # The forwarder must read the offset before any retry.
             "decode_responses": False,  # XINFO returns binary bodies.
         }
