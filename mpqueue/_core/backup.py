@@ -37,7 +37,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import layout, mark
 from mpqueue._model.stats import Backup
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, progress
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
@@ -208,7 +208,8 @@ class _Snapshot:
         acks = Acks(self._control, None)
         counted = acks.unmarked_attempts().items()
         attempts = {seq: number for seq, number in counted if number and not acks.passed(seq)}
-        for generation, descriptor in sorted(self._files.items()):
+        for index, (generation, descriptor) in enumerate(sorted(self._files.items())):
+            progress.report("Copying segments", index, len(self._files))
             size = os.fstat(descriptor).st_size
             with self._file(target / layout.segment_name(generation)) as out:
                 # Allocate the whole file, or later puts into it could fail on a full disk.

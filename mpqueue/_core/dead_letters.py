@@ -26,7 +26,7 @@ from typing_extensions import TypeVar
 import mpqueue
 from mpqueue._model import extension, layout
 from mpqueue._native import Item
-from mpqueue._util import log
+from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.exceptions import TooLarge
@@ -389,6 +389,7 @@ class _Pass:
                 self._consumer._redrive_skip(item)
             if len(self._selected) >= _BATCH_SIZE:
                 self._settle()
+                progress.report("Processing dead letters", self.done)
         self._settle()
 
     def _take(self, item: Item[Any]) -> None:

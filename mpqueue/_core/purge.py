@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 from mpqueue._core.consumer import Consumer
+from mpqueue._util import progress
 from mpqueue._util.plural import count
 
 # The number of sequence numbers per discard_until() call. Ctrl-C works only between calls.
@@ -23,6 +24,7 @@ def purge(consumer: Consumer[Any]) -> int:
         limit = min(end, max(limit, position) + _STEP)
         discarded += consumer.discard_until(limit)
         now = queue._stats()
+        progress.report("Discarding items", discarded, discarded + now["depth"])
         reached = now["read_seq"]
         # Recovery skips sequence numbers, so the consumer may never reach `end`. The purge is
         # therefore also complete once every remaining item is in flight.

@@ -38,6 +38,7 @@ from contextlib import closing
 from itertools import chain
 
 from mpqueue._model import layout
+from mpqueue._util import progress
 from mpqueue.reader.control import is_kept
 from mpqueue.reader.frame import LOST, LOST_HELD, SKIPPED, TORN, Frame, Source
 from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
@@ -104,6 +105,8 @@ class Scan:
     def _scan(self, segment: SegmentFile, last_seq: int, window_at: int, limit: int) -> SegmentScan:
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
         self._current.skip_below = self._skip_below
+        done, total = len(self.segments), len(self._detached) + len(self.generations)
+        self._current.on_read = lambda part: progress.report("Reading items", done + part, total)
         return self._current
 
     def __iter__(self) -> Iterator[Frame]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from mpqueue._model import layout, mark
 from mpqueue.reader.files import xxh64
@@ -58,6 +58,7 @@ class SegmentScan:
         self._start = window_at or layout.SEGMENT_FIRST
         self._batch: list[Frame] = []
         self.skip_below = 0  # See `Scan.skip_below`.
+        self.on_read: Callable[[float], None] | None = None  # Receives the fraction scanned.
         self.last_seq = last_seq
         self.expected = -1  # The next sequence number, or -1 before the first frame.
         self.epoch = 0
@@ -120,6 +121,8 @@ class SegmentScan:
                     yield skipped
                     offset = hole = self.end
                     continue
+                if self.on_read is not None:
+                    self.on_read(offset / limit)
                 data, base = segment.window(offset, 48)
                 stop = base + len(data)
                 if offset + 48 > stop:

@@ -6,7 +6,7 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
 from mpqueue.reader import inspect
 from mpqueue.reader.files import has_queue
 
@@ -27,7 +27,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Create the backup atomically. Return exit code 5 if some of its items are unreadable."""
     try:
-        backup = mpqueue.backup(args.path, args.destination)
+        with progress_bar.shown():
+            backup = mpqueue.backup(args.path, args.destination)
     except FileExistsError as error:
         raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
@@ -43,7 +44,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _check(path: str) -> int:
     """Check the backup for corruption copied from the source queue, and return the exit code."""
-    with inspect(path) as view:
+    with progress_bar.shown(), inspect(path) as view:
         for _ in view.items():
             pass
     if view.unreadable:

@@ -15,7 +15,7 @@ from mpqueue._core.dead_letters import DeadLetter, letters_of
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, queues
 from mpqueue.exceptions import CodecError, Full
 from mpqueue.reader import inspect
 from mpqueue.reader.files import has_queue
@@ -171,7 +171,7 @@ def _remove_selected(args: argparse.Namespace) -> int:
             "use one kind of selection"
         )
     selection = _Selection(args)
-    with _open(args) as queue:
+    with progress_bar.shown(), _open(args) as queue:
         losses = _losses(queue.dead)
         if args.action == "retry":
             number = _retry(queue.dead, selection, args.count)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar
 from mpqueue.exceptions import CodecError, MpqueueError
 from mpqueue.reader import inspect
 
@@ -45,7 +45,7 @@ def run(args: argparse.Namespace) -> int:
     """Write every readable item. Exit with 5 if any is corrupt, or 8 if any cannot be decrypted."""
     write = sys.stdout.buffer.write
     code = exit_codes.OK
-    with inspect(args.path) as view:
+    with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:
         codec = view.meta.options["codec"]
         # Require the encryption key of an encrypted queue. Ciphertext is bound to its queue, so
         # exported ciphertext could not be imported into another queue.

@@ -13,8 +13,17 @@ import sys
 import time
 
 import mpqueue
+from mpqueue._util import progress
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, pipe_format, stdout_pipe
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    pipe_format,
+    progress_bar,
+    stdout_pipe,
+)
 from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
@@ -85,6 +94,7 @@ def run(args: argparse.Namespace) -> int:
     limit = args.count if args.count is not None else (0 if follow else 1)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
     with (
+        progress_bar.shown(not follow and progress_bar.stdout_is_hidden()),
         key_file.open_queue(args.path, args.key_file) as queue,
         queue.consumer(wait=args.wait) as consumer,
     ):
@@ -105,6 +115,8 @@ def run(args: argparse.Namespace) -> int:
                 return writer.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
             if not writer.write(items):
                 break
+            total = writer.done + len(queue)
+            progress.report("Getting items", writer.done, min(total, limit or total))
         return writer.end(exit_codes.OK)
 
 

@@ -10,9 +10,18 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import mpqueue
+from mpqueue._util import progress
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues, stdin_pipe
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    progress_bar,
+    queues,
+    stdin_pipe,
+)
 from mpqueue.codecs.registry import lookup
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError
 from mpqueue.reader import inspect
@@ -76,7 +85,10 @@ def run(args: argparse.Namespace) -> int:
             allowed = args.allow_plaintext or args.key_file is not None
             options, batches = framing.options_for(batches, allowed)
             defaults |= options
-    with key_file.open_or_create(args.path, args.key_file, **defaults) as queue:
+    with (
+        progress_bar.shown(),
+        key_file.open_or_create(args.path, args.key_file, **defaults) as queue,
+    ):
         if foreign is not None:
             batches = _entries(foreign, queue.options.codec)
         else:
@@ -86,6 +98,8 @@ def run(args: argparse.Namespace) -> int:
         try:
             for entries in batches:
                 importer.put(entries)
+                if piped or foreign is not None:  # The reader of a file reports its position.
+                    progress.report("Importing", importer.done)
         finally:
             output.report(importer.summary())
     return exit_codes.OK
@@ -119,7 +133,7 @@ class _Importer:
         self._ticket: int | None = None
         self._to_skip = skip
         self._piped = piped
-        self._done = 0
+        self.done = 0
         self._put = 0
         self._waited = self._exceeded = False
         self._uuid = bytes.fromhex(queue.uuid)
@@ -135,7 +149,7 @@ class _Importer:
                 "redirect the input from a file"
             )
         self._to_skip -= first
-        self._done += first
+        self.done += first
         try:
             for entry in self._put_ordinary(entries[first:]):
                 framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
@@ -145,9 +159,9 @@ class _Importer:
                     raise
                 except ValueError as error:
                     raise exit_codes.UsageError(
-                        f"item {self._done + 1} cannot be put: {error}; earlier items were put"
+                        f"item {self.done + 1} cannot be put: {error}; earlier items were put"
                     ) from None
-                self._done += 1
+                self.done += 1
                 self._warn_of_repeats(entry, key)
         finally:
             self._flush()
@@ -174,8 +188,8 @@ class _Importer:
                 yield entry
                 continue
             self._record(seq, ticket)
-            self._done += 1
-            if self._done > window and not self._exceeded:
+            self.done += 1
+            if self.done > window and not self._exceeded:
                 self._warn_of_repeats(entry, identity)
 
     def _is_repeatable(self, entry: framing.Entry) -> bool:
@@ -277,7 +291,7 @@ class _Importer:
                 if self._is_draining():
                     deadline = time.monotonic() + _STALL_S
                 elif time.monotonic() >= deadline:
-                    remedy = f"resume with --skip {self._done}"
+                    remedy = f"resume with --skip {self.done}"
                     if not self._is_repeatable(entry):
                         remedy = (
                             f"run `mpqueue get` again, or save other input in a file and {remedy}"
@@ -317,7 +331,7 @@ class _Importer:
             self._warn("the queue has no key_window" + _REPEATED)
         elif key is None:
             self._warn("some items were stored without a key for deduplication" + _REPEATED)
-        elif self._done > self._window and not self._exceeded:
+        elif self.done > self._window and not self._exceeded:
             self._exceeded = True
             self._warn(f"the input has more items than key_window ({self._window})" + _REPEATED)
         if entry.metadata is not None and entry.metadata.origin.startswith(self._uuid):
@@ -332,8 +346,8 @@ class _Importer:
         """Return a summary of how many items were put and skipped."""
         put = queues.put_count(self._queue, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
-        if self._done > put:
-            text += f", {self._done - put} already imported"
+        if self.done > put:
+            text += f", {self.done - put} already imported"
         return text
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, queues
 
 EXAMPLES = """
 # Discard all ready and delayed items. Dead letters and deduplication keys are kept.
@@ -21,7 +21,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Durably discard the items without prompting. A queue that is not empty requires --yes."""
-    with queues.open_raw(args.path) as queue:
+    with progress_bar.shown(), queues.open_raw(args.path) as queue:
         if not args.yes and (depth := len(queue)):
             summary = count(depth, "item")
             raise exit_codes.UsageError(

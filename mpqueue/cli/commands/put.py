@@ -11,7 +11,7 @@ from typing import Any
 import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, queues
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, queues
 from mpqueue.exceptions import Full
 
 EXAMPLES = """
@@ -179,7 +179,10 @@ def run(args: argparse.Namespace) -> int:
     if form == "jsonl" and not queues.exists(args.path):
         batches = framing.read_batches(sys.stdin.fileno(), form, key_from=key_from)
         options, batches = framing.options_for(batches, args.key_file is not None)
-    with key_file.open_or_create(args.path, args.key_file, **options) as queue:
+    with (
+        progress_bar.shown(not args.print_seq or progress_bar.stdout_is_hidden()),
+        key_file.open_or_create(args.path, args.key_file, **options) as queue,
+    ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
         try:

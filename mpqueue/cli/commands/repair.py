@@ -6,7 +6,7 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
 
 EXAMPLES = """\
 mpqueue repair spool --dry-run
@@ -25,7 +25,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Repair a queue that no other process has open. Return exit code 5 if items are lost."""
-    repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
+    with progress_bar.busy("Checking items"):
+        repaired = mpqueue.repair(args.path, dry_run=args.dry_run)
     report = dict(vars(repaired))
     lost = repaired.lost_items
     code = exit_codes.CORRUPT if lost else exit_codes.OK

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
 from mpqueue.reader import verify
 
 EXAMPLES = """\
@@ -28,8 +28,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the findings. Return exit code 5 if unsettled items are corrupt or missing."""
-
-    report = verify(args.path, deep=args.deep)
+    with progress_bar.shown():
+        report = verify(args.path, deep=args.deep)
     code = exit_codes.CORRUPT if report.corrupt else exit_codes.OK
     if args.json:
         output.print_json(report.as_dict())

@@ -13,6 +13,8 @@ from typing import Any, TextIO
 
 from mpqueue.cli.support.exit_codes import UsageError
 
+_status_shown = False
+
 
 def printable(text: str) -> str:
     """Escape unprintable characters, so that a path or a body cannot control the terminal."""
@@ -27,8 +29,18 @@ def _escape(code: int) -> str:
 
 def report(text: str) -> None:
     """Print a one-line diagnostic to stderr, ignoring write errors."""
+    show_status("")
     with contextlib.suppress(OSError):
         print(f"mpqueue: {printable(text)}", file=sys.stderr, flush=True)
+
+
+def show_status(line: str) -> None:
+    """Replace the temporary last line of the terminal on stderr. An empty `line` erases it."""
+    global _status_shown
+    if line or _status_shown:
+        _status_shown = bool(line)
+        with contextlib.suppress(OSError):
+            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
 
 
 def describe_error(error: BaseException) -> str:

@@ -13,6 +13,7 @@ import select
 import stat
 from collections.abc import Callable, Iterator
 
+from mpqueue._util import progress
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
@@ -43,7 +44,10 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
         elif stat.S_ISSOCK(mode):
             peek = _socket_peeker(descriptor, stack)
         else:
-            yield from iter(lambda: os.read(descriptor, CHUNK), b"")
+            while chunk := os.read(descriptor, CHUNK):
+                yield chunk
+                if stat.S_ISREG(mode) and (size := os.fstat(descriptor).st_size):
+                    progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
             return
         while chunk := peek(CHUNK):
             pipe_format.check(descriptor, form)

@@ -1,0 +1,114 @@
+"""Show the progress of a long subcommand on stderr, if that is a terminal.
+
+The bar is drawn when progress is reported, so it needs no thread. The cursor is never hidden, so a
+killed command leaves the terminal usable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from mpqueue._util import progress
+from mpqueue.cli.support import output, stdin_pipe
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+DELAY_S = 1.0
+_REFRESH_S = 0.2
+
+
+@contextlib.contextmanager
+def shown(enabled: bool = True) -> Iterator[None]:
+    """Show the progress that the block reports after its first second, and erase it at the end."""
+    bar = _Bar() if enabled and output.supports_ansi(sys.stderr) else None
+    token = progress.listener.set(None if bar is None else bar.update)
+    try:
+        yield
+    finally:
+        progress.listener.reset(token)
+        output.show_status("")
+
+
+def stdout_is_hidden() -> bool:
+    """Return whether stdout cannot reach the terminal, either directly or through a pipeline."""
+    return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
+
+
+@contextlib.contextmanager
+def busy(activity: str) -> Iterator[None]:
+    """Show the elapsed time of a block that cannot report progress, such as a call into C."""
+    if not output.supports_ansi(sys.stderr):
+        yield
+        return
+    import threading
+
+    finished = threading.Event()
+
+    def tick() -> None:
+        with shown():
+            while not finished.wait(_REFRESH_S):
+                progress.report(activity, 0)
+
+    thread = threading.Thread(target=tick, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        finished.set()
+        thread.join()
+
+
+class _Bar:
+    """Draws the latest report, at most once per refresh interval."""
+
+    def __init__(self) -> None:
+        self._started = time.monotonic()
+        self._next_draw = self._started + DELAY_S
+        self._progress: Progress | None = None
+        self._activity = ""
+
+    def update(self, activity: str, done: float, total: float | None) -> None:
+        if time.monotonic() < self._next_draw:
+            return
+        with contextlib.suppress(OSError):  # The terminal may have been closed.
+            if _in_foreground():
+                output.show_status(self._render(activity, done, total))
+        self._next_draw = time.monotonic() + _REFRESH_S
+
+    def _render(self, activity: str, done: float, total: float | None) -> str:
+        if self._progress is None or activity != self._activity:
+            self._progress, self._activity = _new_progress(activity, total), activity
+        bar, elapsed = self._progress, time.monotonic() - self._started
+        text = f"{done:,.0f} items, {elapsed:.0f} s" if done else f"{elapsed:.0f} s"
+        bar.update(bar.task_ids[0], completed=done, total=total, text=text)
+        # Leave room for the "^C" that the terminal echoes, because a wrapped line is not erased.
+        bar.console.width = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3)
+        with bar.console.capture() as capture:
+            bar.console.print(bar.get_renderable())
+        return capture.get().partition("\n")[0]
+
+
+def _in_foreground() -> bool:
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
+    except OSError:  # This is not the controlling terminal, so there is no job control.
+        return True
+
+
+def _new_progress(activity: str, total: float | None) -> Progress:
+    # Imported here because rich is slow to import, and most runs are too short to need it.
+    from rich import progress as columns
+    from rich.console import Console
+
+    details: list[str | columns.ProgressColumn] = ["{task.fields[text]}"]
+    if total is not None:
+        details = [columns.TaskProgressColumn(), columns.TimeRemainingColumn(), "left"]
+    bar = columns.Progress(activity, columns.BarColumn(), *details, console=Console(stderr=True))
+    bar.add_task(activity, total=total, text="")
+    return bar
