@@ -4,6 +4,7 @@
 startup of the interpreter. `export`, `import` and `get --jsonl` are compared with loops that only
 convert the same records between dicts and JSON lines in a file. Their startup time is excluded by
 subtracting the time of a run without items. The queues have the default durability.
+"unchecked import" validates nothing, so it is an upper bound for the rate of `import`.
 """
 
 from __future__ import annotations
@@ -48,14 +49,17 @@ def _large_backlog(options: harness.Options) -> harness.Report:
         "doctor": ["doctor", path],
         "peek --from": ["peek", path, "--from", BACKLOG - 10],
     }
-    rows = [harness.Row(name, []) for name in commands]
+    times: dict[str, list[float]] = {name: [] for name in commands}
     for _ in range(options.rounds):
-        for row in rows:
-            row.rates.append(1 / _seconds(*commands[row.name]))
+        for name, words in commands.items():
+            times[name].append(_seconds(*words) * 1e3)
     load("mpqueue").destroy(path)
-    report = harness.Report(f"Runs of a subcommand on a queue with {BACKLOG:,} items", rows)
+    report = harness.Report(f"Subcommands on a queue with {BACKLOG:,} items")
+    report.metrics = [harness.Metric(f"commands/{n}/ms", n, ms, "ms") for n, ms in times.items()]
     for name in ("doctor", "peek --from"):
-        report.ratio(f"commands/{name}", f"time of {name} relative to stats", "stats", name)
+        ratios = [ours / stats for ours, stats in zip(times[name], times["stats"], strict=True)]
+        label = f"time of {name} relative to stats"
+        report.metrics.append(harness.Metric(f"commands/{name}", label, ratios, "x"))
     return report
 
 
@@ -75,6 +79,22 @@ def _loads(source: Path) -> float:
     return time.monotonic() - started
 
 
+def _unchecked_import(source: Path, path: Path) -> float:
+    """Time the least that an import can do in Python: decode each line and put it with its ID."""
+    decode, prefix = json.JSONDecoder().raw_decode, bytes(24)
+    with load("mpqueue").Queue(path, key_window=ITEMS) as q, open(source) as file:
+        claim, started = q._claim, time.monotonic()
+        for line in file:
+            record = decode(line)[0]
+            origin = prefix + int(record["id"].rpartition(":")[2]).to_bytes(8, "little")
+            metadata = origin, int(record["enqueued_at"] * 1e9), 0, record["attempts"], b""
+            claim(record["body"].encode(), None, 1.0, record["id"], None, metadata)
+        q.flush()
+        seconds = time.monotonic() - started
+    load("mpqueue").destroy(path)
+    return seconds
+
+
 def _transfer(directory: Path, items: int) -> dict[str, float]:
     """Export, import and drain `items` items, and return the duration of each step."""
     mpqueue = load("mpqueue")
@@ -92,6 +112,7 @@ def _transfer(directory: Path, items: int) -> dict[str, float]:
             raise RuntimeError(f"{items} items were put, but not all were imported and drained")
     mpqueue.destroy(first)
     mpqueue.destroy(second)
+    seconds["unchecked import"] = _unchecked_import(lines, second)
     return seconds
 
 
@@ -103,13 +124,14 @@ def _json_lines(options: harness.Options) -> harness.Report:
             row = rows.setdefault(name, harness.Row(name, []))
             row.rates.append(ITEMS / (seconds - startup[name]))
     report = harness.Report(f"JSON Lines, items of {len(BODY)} bytes", [*rows.values()])
-    for name, bare in (("export", "dumps"), ("get --jsonl", "dumps"), ("import", "loads")):
+    for name in ("export", "get --jsonl", "import", "unchecked import"):
+        bare = "loads" if name.endswith("import") else "dumps"
         report.ratio(f"commands/{name}", f"{name} relative to json.{bare}", name, f"json.{bare}")
     return report
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Report runs per second for the large backlog, and items per second for JSON Lines."""
+    """Report milliseconds for the large backlog, and items per second for JSON Lines."""
     return [_large_backlog(options), _json_lines(options)]
 
 

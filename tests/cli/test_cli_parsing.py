@@ -10,13 +10,14 @@ import sys
 import threading
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from forked_cli import run_cli
 from mpqueue import exceptions
 from mpqueue.cli import SUBCOMMANDS, build_parser
-from mpqueue.cli.formats import framing
+from mpqueue.cli.formats import export_format, framing
 from mpqueue.cli.support import arguments, exit_codes, stdin_pipe
 
 
@@ -243,3 +244,22 @@ def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> No
         assert expected in done.stderr
         assert done.stderr.startswith(f"usage: mpqueue {args[0]} ")
     assert not os.path.exists(path)
+
+
+@pytest.mark.parametrize(
+    "field", ["seq", "id", "enqueued_at", "attempts", "headers", "body", "codec", "key", "other"]
+)
+def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(field: str) -> None:
+    def outcome(parse: Any, line: dict[str, Any]) -> object:
+        try:
+            return parse(line)
+        except framing.InvalidEntry as error:
+            return str(error)
+
+    uuid = "a" * 32
+    ids = [f"{uuid}:{rest}" for rest in ("1:2", "01:2", "1:02", "1:-2", "1: 2", f"1:{10**19}")]
+    values = [None, True, -1, 3, 1.5, 2**32, 1e30, "", "x", "\ud800", [], {"a": "b"}, {"a": 1}]
+    line = {"seq": 2, "id": ids[0], "enqueued_at": 1.5, "attempts": 0, "headers": {}, "body": "b"}
+    for changed in (line | {field: value} for value in values + ids):
+        expected = outcome(export_format._from_any_json, changed)
+        assert outcome(export_format._from_json, changed) == expected, changed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import sys
 import time
@@ -95,12 +96,16 @@ def run(args: argparse.Namespace) -> int:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, args.skip, args.allow_plaintext, piped)
+        # The entries of a batch form no cycles, so collecting garbage among them only wastes time.
+        thresholds = gc.get_threshold()
+        gc.set_threshold(100_000)
         try:
             for entries in batches:
                 importer.put(entries)
                 if piped or foreign is not None:  # The reader of a file reports its position.
                     progress.report("Importing", importer.done)
         finally:
+            gc.set_threshold(*thresholds)
             output.report(importer.summary())
     return exit_codes.OK
 

@@ -68,9 +68,7 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
     return framing.read_json_lines(descriptor, max_size, _from_json)
 
 
-def _from_json(value: Mapping[str, Any]) -> framing.Entry:
-    if entry := _from_plain_json(value):
-        return entry
+def _from_any_json(value: Mapping[str, Any]) -> framing.Entry:
     entry = framing.parse_entry(value, also=_FIELDS)
     metadata = framing.Metadata(
         _origin_of(value),
@@ -85,28 +83,30 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
     )
 
 
-def _from_plain_json(value: Mapping[str, Any]) -> framing.Entry | None:
-    """Convert the line of an ordinary item quickly. Return None for any other or invalid line."""
+def _from_json(value: Mapping[str, Any]) -> framing.Entry:
+    """Convert the line of an ordinary item quickly, and leave the others to `_from_any_json`."""
     try:
         name, at, attempts = value["id"], value["enqueued_at"], value["attempts"]
-        headers, codec = value["headers"], value.get("codec")
-        if (
-            len(value) != 6 + (codec is not None)
-            or "seq" not in value
-            or (headers != {} and framing.headers_problem(headers))
-            or not (codec is None or type(codec) is str)
-            or not (type(attempts) is int and 0 <= attempts < 1 << 32 and 0 <= at < _SECONDS_MAX)
-        ):
-            return None
+        headers, codec, body = value["headers"], value.get("codec"), value["body"].encode()
         prefix, _, seq = name.rpartition(":")
         number = int(seq)
         origin = _packed_prefix(prefix) + number.to_bytes(8, "little")
-        if len(seq) > 19 or str(number) != seq:
-            return None
-        metadata = _new(framing.Metadata, (origin, _ns(at), 0, attempts, b""))
-        body = value["body"].encode()
+        ordinary = (
+            len(value) == (6 if codec is None else 7)
+            and "seq" in value
+            and f"{number}" == seq
+            and len(seq) <= 19
+            and (headers == {} or not framing.headers_problem(headers))
+            and (codec is None or type(codec) is str)
+            and type(attempts) is int
+            and 0 <= attempts < 1 << 32
+            and 0 <= at < _SECONDS_MAX
+        )
     except (AttributeError, KeyError, OverflowError, TypeError, ValueError):
-        return None
+        ordinary = False
+    if not ordinary:
+        return _from_any_json(value)
+    metadata = _new(framing.Metadata, (origin, _ns(at), 0, attempts, b""))
     fields = body, headers or None, None, None, metadata, codec, b"", None, name.encode()
     return _new(framing.Entry, fields)
 

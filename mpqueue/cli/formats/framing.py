@@ -10,8 +10,8 @@ import json
 import os
 import struct
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
@@ -28,7 +28,7 @@ SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
 
 _quote = json.encoder.encode_basestring
-_Part = TypeVar("_Part")
+_decode_prefix = json.JSONDecoder().raw_decode
 
 
 class Metadata(NamedTuple):
@@ -149,28 +149,24 @@ def read_json_lines(
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
     batches = _read_split(descriptor, "jsonl", max_length, max_size)
 
-    def parse_line(line: bytes | dict[str, Any]) -> Entry | None:
-        if isinstance(line, dict):
-            return parse(line)
+    def parse_line(line: bytes) -> Entry | None:
+        # Most lines are plain UTF-8 without surrounding whitespace. json.loads() would spend a
+        # third of its time on finding that out.
+        try:
+            text = line.decode()
+            value, end = _decode_prefix(text)
+        except (ValueError, RecursionError):
+            pass
+        else:
+            if end == len(text) and type(value) is dict:
+                return parse(value)
         return parse(_parse_object(line)) if line.strip() else None
 
-    return parse_batches(map(_decode_together, batches), parse_line)
-
-
-def _decode_together(lines: list[bytes]) -> Sequence[bytes | dict[str, Any]]:
-    """Return the object on each line, or the lines themselves if one is blank or invalid.
-
-    One call of json.loads() for all lines is twice as fast as a call for each line.
-    """
-    try:
-        values = json.loads(b"[%b]" % b",\n".join(lines))
-    except (ValueError, RecursionError):
-        return lines
-    return values if len(values) == len(lines) and set(map(type, values)) == {dict} else lines
+    return parse_batches(batches, parse_line)
 
 
 def parse_batches(
-    batches: Iterator[Sequence[_Part]], parse: Callable[[_Part], Entry | None]
+    batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None]
 ) -> Iterator[list[Entry]]:
     """Apply `parse` to each line or frame, and yield the resulting entries in batches.
 
