@@ -23,14 +23,12 @@ from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
 from mpqueue._native import is_shutdown
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
+from mpqueue.aio.throttle import Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
 T = TypeVar("T", default=bytes)
 R = TypeVar("R")
 Waiters: TypeAlias = OrderedDict[asyncio.Future[Any], Callable[[], Any]]
-
-_YIELD_EVERY = 100
-"""After this many consecutive reserves that did not wait, yield to the other tasks."""
 
 
 class AsyncConsumer(Generic[T]):
@@ -72,7 +70,7 @@ class AsyncConsumer(Generic[T]):
         self._waiters: Waiters = OrderedDict()
         self._fd = -1
         self._watched = False
-        self._since_yield = 0
+        self._throttle = Throttle()
         self._unreported: deque[Corrupt] = deque()
         self._acks_wait = False
 
@@ -207,19 +205,17 @@ class AsyncConsumer(Generic[T]):
 
     async def _take(self, take: Callable[[], R | None], timeout: float | None) -> R | None:
         deadline = deadline_of(timeout)
-        if not self._waiters:
-            self._since_yield += 1
-            if self._since_yield > _YIELD_EVERY:
-                self._since_yield = 0
-                await asyncio.sleep(0)
-                self._threads.check_process()
+        if not self._waiters and not self._throttle.admit():
+            await self._throttle.wait()
+            if self._closing or self._threads.forked():
+                raise self._closed_error()
         if not self._waiters:  # Do not overtake tasks that are already waiting.
             if self._unreported:
                 raise self._unreported.popleft()
             found = take()
             if found:
                 return found
-        self._since_yield = 0
+        self._throttle.reset()
         return None if timeout == 0 else await self._wait_in_order(take, deadline)
 
     async def _wait_in_order(

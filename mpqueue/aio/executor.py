@@ -7,7 +7,6 @@ into jobs of at most `WAIT_INTERVAL` seconds.
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +14,7 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 from mpqueue._core.stdlib_compat import check_timeout
+from mpqueue._native import getpid
 from mpqueue.exceptions import Closed
 
 P = ParamSpec("P")
@@ -30,7 +30,7 @@ class ThreadPool:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._pid = os.getpid()
+        self._pid = getpid()
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="mpqueue-aio")
         self._ended = False
 
@@ -54,7 +54,7 @@ class ThreadPool:
 
         The child has none of the threads, and it shares the loop's selector with the parent.
         """
-        return self._pid != os.getpid()
+        return self._pid != getpid()
 
     def fork_error(self) -> Closed:
         """Return the exception to raise in a forked child."""

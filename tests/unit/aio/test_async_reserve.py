@@ -394,6 +394,33 @@ def test_nonblocking_reserves_yield_to_other_tasks(open_queue: OpenQueue) -> Non
     asyncio.run(main())
 
 
+def test_the_items_per_loop_iteration_do_not_grow_with_the_tasks(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
+            q.queue.put_many([b""] * 3000)
+
+            async def drain() -> int:
+                count = 0
+                while (item := await c.reserve(0)) is not None:
+                    item.ack()
+                    count += 1
+                assert len(q.queue) == 0, "a throttled reserve must not report an empty queue"
+                return count
+
+            tasks = [asyncio.create_task(drain()) for _ in range(500)]
+            await asyncio.sleep(0)
+            for task in tasks[:150]:
+                task.cancel()
+            done = asyncio.gather(*tasks[150:])
+            while not done.done():
+                before = len(q.queue)
+                await asyncio.sleep(0)
+                assert before - len(q.queue) <= 100
+            assert min(await done) >= 5, "the tasks must take turns"
+
+    asyncio.run(main())
+
+
 def test_ctrl_c_ends_a_reserve(open_queue: OpenQueue) -> None:
     code = """
     import asyncio, signal, sys

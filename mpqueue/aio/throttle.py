@@ -1,0 +1,54 @@
+"""Limit how many items the tasks of an event loop reserve in one iteration of the loop.
+
+A reserve that finds an item does not suspend its task, so tasks that drain a backlog would delay
+timers and I/O. The limit is shared by all tasks. If each task had its own limit, the length of an
+iteration would grow with the number of tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+RESERVES_PER_ITERATION = 100
+
+
+class Throttle:
+    """Admits a limited number of calls per iteration of the loop, in FIFO order."""
+
+    def __init__(self) -> None:
+        self._left = RESERVES_PER_ITERATION
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    def admit(self) -> bool:
+        """Return whether the caller may proceed now. Otherwise it must await `wait()`."""
+        self._left -= 1
+        return self._left >= 0
+
+    def reset(self) -> None:
+        """Renew the limit because the backlog is drained, unless tasks are waiting."""
+        if not self._waiting:
+            self._left = RESERVES_PER_ITERATION
+
+    def wait(self) -> asyncio.Future[None]:
+        """Return a future that completes when the caller is admitted."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:  # The previous loop may never run its callback.
+            self._loop, self._waiting = loop, deque()
+        if not self._waiting:
+            loop.call_soon(self._release, loop, self._waiting)
+        future = loop.create_future()
+        self._waiting.append(future)
+        return future
+
+    def _release(
+        self, loop: asyncio.AbstractEventLoop, waiting: deque[asyncio.Future[None]]
+    ) -> None:
+        self._left = RESERVES_PER_ITERATION
+        while waiting and self._left:
+            if not (future := waiting.popleft()).done():
+                future.set_result(None)
+                self._left -= 1
+        if waiting:
+            loop.call_soon(self._release, loop, waiting)
