@@ -6,12 +6,13 @@ pickling and log messages.
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Literal, Self, TypedDict, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
 
@@ -86,6 +87,12 @@ def absolute_path(path: Path) -> bytes:
 def _is_dead_letter_queue(path: str) -> bool:
     parent, name = os.path.split(path)
     return name == "dead" and os.path.exists(os.path.join(parent, "meta"))
+
+
+def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:
+    """Return a method that runs in C where it can, and otherwise calls that of StdlibMixin."""
+    doc = f"{name}($self, /, {parameters})\n--\n\n{inspect.getdoc(getattr(StdlibMixin, name))}"
+    return _native.FastMethod(name, vars(StdlibMixin)[name], doc)
 
 
 class Queue(_native.Queue[T], StdlibMixin[T]):
@@ -283,6 +290,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     # ---- consuming
 
+    if not TYPE_CHECKING:
+        get = _with_fast_path("get", "block=True, timeout=None")
+        task_done = _with_fast_path("task_done", "value=...")
+
     def consumer(
         self,
         wait: float | None = None,
@@ -317,7 +328,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         alias._share(self)
         alias._has_semaphore = self._has_semaphore
         consumer = self._register(Consumer(alias, on_loss=self._on_loss))
-        return Tasks(consumer, self.options.lease_timeout)
+        tasks = Tasks(consumer, self.options.lease_timeout, StdlibMixin.get_nowait.__code__)
+        self._set_tasks(tasks)
+        return tasks
 
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
         self._consumer = weakref.ref(consumer)
@@ -559,6 +572,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             del held
             if self._dead is not None:
                 self._dead.close()
+            self._set_tasks(None)
             self._tasks.clear()
 
     def __enter__(self) -> Self:

@@ -196,7 +196,7 @@ class StdlibMixin(Generic[T]):
         if tasks is None:
             return queued
         if self._auto_ack or self._immediate_shutdown:
-            return queued + tasks.delivered - tasks.finished
+            return queued + tasks.unfinished
         return max(0, queued - tasks.interrupted)
 
     def join(self, timeout: float | None = None) -> bool:

@@ -11,6 +11,9 @@ Invariants:
     An item whose work may have been interrupted is not acked, but join() does not wait for it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
+
+While one thread handles one item at a time, the fast path in native/python/fast_tasks.c replaces
+this module. Call _leave_fast_path() before using the counters or the tracked items.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from weakref import WeakSet
 from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
 from mpqueue._model.stats import Stats
+from mpqueue._native import FastTasks
 from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue._util.yield_check import refuse_task_done
@@ -176,11 +180,15 @@ def _out_of_space(queue: StdlibMixin[Any]) -> bool:
     return queue._exhausted() or queue._producer_blocked()
 
 
-class Tasks:
+class Tasks(FastTasks):
     """The consumer behind get() in one process, and its unacked items. Thread-safe."""
 
-    def __init__(self, consumer: Any, lease_timeout: float | None) -> None:
-        """Take ownership of `consumer`."""
+    def __init__(
+        self, consumer: Any, lease_timeout: float | None, nowait: CodeType | None = None
+    ) -> None:
+        """Take ownership of `consumer`. The fast path needs `nowait`, the code of get_nowait()."""
+        self._nowait = nowait
+        self._last_caller: CodeType | None = None  # The function that called get() last.
         self.consumer = consumer
         self.delivered = 0
         self.finished = 0
@@ -228,14 +236,24 @@ class Tasks:
 
     def warn_unacked(self) -> None:
         """Warn about items that will be redelivered, unless an exception is being handled."""
+        if self._pid != os.getpid():
+            return
+        self._leave_fast_path()
         unacked = self._count + len(self._interrupted)
-        if unacked and self._pid == os.getpid() and sys.exception() is None:
+        if unacked and sys.exception() is None:
             self._pid = 0  # Warn only once.
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
                 "the next consumer will receive again. Call task_done() for every finished item, "
                 "including a sentinel that stops a worker, or open the queue with auto_ack=True"
             )
+
+    @property
+    def unfinished(self) -> int:
+        """The number of get() calls that no task_done() call has matched yet."""
+        with self._lock:
+            self._merge_fast_path()
+            return self.delivered - self.finished
 
     @property
     def deferred(self) -> int:
@@ -249,6 +267,7 @@ class Tasks:
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item and return its value."""
+        self._leave_fast_path()
         thread = get_ident()
         self._workers.pop(thread, None)
         try:
@@ -269,6 +288,12 @@ class Tasks:
         if (caller := _caller()) and caller.f_code.co_flags & _GENERATOR:
             known = self._generator_gets.get(caller.f_code, frozenset())
             self._generator_gets[caller.f_code] = known | {caller.f_lasti}
+        self._last_caller = caller.f_code if caller else None
+        self._track(item)
+        return value
+
+    def _track(self, item: Any) -> None:
+        """Record the delivery of an item to this thread. The fast path also calls this method."""
         with self._lock:
             if self._deferred_calls and item.seq in self._latest:
                 # Raise, because items whose acks stay deferred would otherwise expire and be
@@ -276,18 +301,52 @@ class Tasks:
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
+            self._count += 1  # This comes first, so that no signal handler reopens the fast path.
+            self._merge_fast_path()
+            thread = get_ident()
             self._workers[thread] = self.delivered = number = self.delivered + 1
-            self._count += 1
-            if self._count == 1:
-                self._sole = item, thread, number
-            else:
-                self._index_sole()
-                self._index(_Delivery(item, thread, number))
+            self._store(item, thread, number)
             if self._interrupted:
                 self._interrupted.pop(item.seq, None)
-        return value
+
+    def _store(self, item: Any, thread: int, number: int) -> None:
+        if self._count == 1:
+            self._sole = item, thread, number
+        else:
+            self._index_sole()
+            self._index(_Delivery(item, thread, number))
+
+    def _enter_fast_path(self) -> None:
+        """Open the fast path for this thread if no rule of this module can apply to its next item.
+
+        The caller must hold the lock, and must have merged the state of the fast path.
+        """
+        if self._count or self._interrupted or self._generator_gets:
+            return
+        if self._nowait and self._last_caller and self._this_thread.failed_get is None:
+            self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
+
+    def _leave_fast_path(self) -> None:
+        if self._nowait:
+            with self._lock:
+                self._merge_fast_path()
+
+    def _merge_fast_path(self) -> None:
+        """Close the fast path and take over its state. The caller must hold the lock."""
+        if (state := self._close_fast_path()) is None:
+            return
+        thread, delivered, finished, item = state
+        self.finished += finished
+        if delivered:
+            self._workers[thread] = self.delivered = self.delivered + delivered
+        if item is not None:
+            self._count += 1
+            self._store(item, thread, self.delivered)
 
     def _get_failed(self) -> None:
+        """Record that get() is raising an exception. The fast path also calls this method."""
+        self._leave_fast_path()
+        self._workers.pop(get_ident(), None)
         # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
         in_loop = unwinding.running_loop() is not None
         self._this_thread.failed_get = None if in_loop else _application_stack()
@@ -350,14 +409,16 @@ class Tasks:
             refuse_task_done(caller, self._generator_gets.get(caller.f_code, frozenset()))
         found = unwinding.current()
         with self._lock:
-            sole = self._sole
-            own = sole and sole[1] == get_ident()
-            if sole and own and found is None and (value is ... or value is sole[0].value):
+            self._merge_fast_path()
+            sole, thread = self._sole, get_ident()
+            simple = sole and sole[1] == thread and found is None
+            if sole and simple and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
+                self._enter_fast_path()
             else:
                 items, failed = self._finish(value, found)
-            if get_ident() not in self._workers:
+            if thread not in self._workers:
                 self._handed_off = True
         try:
             if failed:
@@ -502,6 +563,7 @@ class Tasks:
         """Wait for an item, watching for the end of the input and for a stall."""
         while True:
             left = deadline - time.monotonic()
+            self._leave_fast_path()
             if self._count or self._interrupted or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:
@@ -526,12 +588,13 @@ class Tasks:
 
     def put_blocked(self, queue: StdlibMixin[Any]) -> None:
         """Warn or raise if a put waits for space that its own thread's unacked items occupy."""
+        self._leave_fast_path()
         if self._count and get_ident() in self._workers:
             self._check_stall(queue, queue.stats(), math.inf)
 
     def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
         """Warn or raise if join() waits for task_done() calls that no thread seems to make."""
-        unfinished = self.delivered - self.finished
+        unfinished = self.unfinished
         if not unfinished or waited < STALL_WARN_SECONDS:
             return
         problem = (

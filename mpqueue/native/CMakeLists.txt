@@ -59,6 +59,7 @@ python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI} python/free_threading.c 
   python/delay.c python/encryption_keys.c python/error.c python/handle.c python/headers.c
   python/item.c python/lease.c python/loss.c python/module.c python/options.c python/put.c
   python/put_dedup.c python/put_imported.c python/queue.c python/reserve_many.c python/reserved.c
-  python/role.c python/shutdown.c python/stats.c python/view.c python/waiter.c python/yield_check.c)
+  python/role.c python/shutdown.c python/stats.c python/view.c python/waiter.c python/yield_check.c
+  python/fast_tasks.c)
 target_link_libraries(_native PRIVATE mpqcore)
 install(TARGETS _native DESTINATION mpqueue)

@@ -28,6 +28,7 @@ static const struct signature signatures[SIGNATURES] = {
     [SIGNATURE_ITEM_ACK] = {"ack", 0, 1, 1, {"durable"}},
     [SIGNATURE_ITEM_NACK] = {"nack", 0, 1, 2, {"delay", "reason"}},
     [SIGNATURE_ITEM_DEAD_LETTER] = {"dead_letter", 0, 1, 1, {"reason"}},
+    [SIGNATURE_GET] = {"get", 0, 2, 2, {"block", "timeout"}},
 };
 
 int arguments_intern(struct state *state)
@@ -37,7 +38,9 @@ int arguments_intern(struct state *state)
             if (!(state->names[i][j] = PyUnicode_InternFromString(signatures[i].names[j])))
                 return -1;
     if (!(state->raise = PyUnicode_InternFromString("raise")) ||
-        !(state->drop = PyUnicode_InternFromString("drop")))
+        !(state->drop = PyUnicode_InternFromString("drop")) ||
+        !(state->asyncio_name = PyUnicode_InternFromString("asyncio")) ||
+        !(state->back_name = PyUnicode_InternFromString("f_back")))
         return -1;
     return 0;
 }

@@ -75,10 +75,8 @@ static int operation_wait(struct consumer_object *self, enum operation operation
 
 /* ---- reserving ------------------------------------------------------------------------------- */
 
-/* Returns the next Item, or None on timeout. Small bodies are copied through a stack buffer.
- * Larger ones are copied directly into their bytes object. */
-static inline PyObject *item_next(struct consumer_object *self, uint64_t timeout,
-                                  struct mpq_range *range)
+/* Small bodies are copied through a stack buffer, and larger ones directly into their object. */
+inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range)
 {
     for (;;) {
         struct mpq_item item;

@@ -73,11 +73,16 @@ static void cache_pid(void)
         update_pid();
 }
 
-static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+pid_t current_pid(void)
 {
     static pthread_once_t once = PTHREAD_ONCE_INIT;
     (void)pthread_once(&once, cache_pid);
-    return PyLong_FromLong(cached_pid != 0 ? cached_pid : getpid());
+    return cached_pid != 0 ? cached_pid : getpid();
+}
+
+static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromLong(current_pid());
 }
 
 static PyMethodDef functions[] = {
@@ -148,6 +153,8 @@ static int module_exec(PyObject *module)
         type_add(module, &item_spec, NULL, &state->item_type) < 0 ||
         type_add(module, &typed_item_spec, state->item_type, &state->typed_item_type) < 0 ||
         type_add(module, &view_spec, NULL, &state->view_type) < 0 ||
+        type_add(module, &tasks_spec, NULL, &state->tasks_type) < 0 ||
+        type_add(module, &fast_method_spec, NULL, &state->fast_method_type) < 0 ||
         type_add(module, &reserved_spec, NULL, &state->reserved_type) < 0)
         return -1;
     if (PyModule_AddIntConstant(module, "EVENT_LOSS", MPQ_EVENT_LOSS) < 0 ||
@@ -177,6 +184,13 @@ static int module_traverse(PyObject *module, visitproc visit, void *arg)
     Py_VISIT(state->typed_item_type);
     Py_VISIT(state->view_type);
     Py_VISIT(state->reserved_type);
+    Py_VISIT(state->tasks_type);
+    Py_VISIT(state->fast_method_type);
+    Py_VISIT(state->running_loop);
+    for (int i = 0; i < FAST_METHODS; i++) {
+        Py_VISIT(state->fast[i].descriptor);
+        Py_VISIT(state->fast[i].general);
+    }
     return 0;
 }
 
@@ -191,6 +205,17 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->typed_item_type);
     Py_CLEAR(state->view_type);
     Py_CLEAR(state->reserved_type);
+    Py_CLEAR(state->tasks_type);
+    Py_CLEAR(state->fast_method_type);
+    Py_CLEAR(state->running_loop);
+    Py_CLEAR(state->asyncio_name);
+    Py_CLEAR(state->back_name);
+    for (int i = 0; i < FAST_METHODS; i++) {
+        state->fast[i].definition.ml_doc = NULL;
+        Py_CLEAR(state->fast[i].doc);
+        Py_CLEAR(state->fast[i].general);
+        Py_CLEAR(state->fast[i].descriptor);
+    }
     for (int i = 0; i < SIGNATURES; i++)
         for (int j = 0; j < ARGUMENTS_MAX; j++)
             Py_CLEAR(state->names[i][j]);

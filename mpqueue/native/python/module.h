@@ -69,15 +69,25 @@ enum signature_index {
     SIGNATURE_ITEM_ACK,
     SIGNATURE_ITEM_NACK,
     SIGNATURE_ITEM_DEAD_LETTER,
+    SIGNATURE_GET,
     SIGNATURES
 };
 
 #define FREE_LIST_MAX 256
 
+enum fast_method { FAST_GET, FAST_TASK_DONE, FAST_METHODS };
+
+/* A method that has a fast path. See fast_tasks.c. */
+struct fast_state {
+    PyMethodDef definition;
+    PyObject *doc; /* owns definition.ml_doc */
+    PyObject *descriptor, *general; /* the Python method as stored in its class, and its function */
+};
+
 struct state {
     PyObject *make_error; /* mpqueue.exceptions._from_native */
     PyTypeObject *queue_type, *consumer_type, *item_type, *typed_item_type, *view_type;
-    PyTypeObject *reserved_type;
+    PyTypeObject *reserved_type, *tasks_type, *fast_method_type;
     PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
     PyObject *raise, *drop; /* interned values of on_full */
     PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
@@ -85,6 +95,9 @@ struct state {
     /* Caches the code object of the last function that entered a `with` block and needed no check
      * for a yield. See yield_check.c. */
     PyObject *plain_code;
+    struct fast_state fast[FAST_METHODS];
+    PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
+    PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
 };
 
 /* The core's queue, shared by the Queue object and the roles opened on it. */
@@ -121,6 +134,7 @@ struct queue_object {
     struct state *state;
     PyObject *encode; /* NULL, or a callable that converts a value to a body */
     PyObject *decode; /* NULL, or a callable that returns the value of a TypedItem */
+    PyObject *tasks; /* NULL, or the FastTasks object behind get() */
 };
 
 struct consumer_object {
@@ -202,6 +216,14 @@ static inline PyObject *range_new(uint64_t first, uint64_t count)
                                  (unsigned long long)(first + count));
 }
 
+/* Stores `value`, which may be NULL, and steals the reference. Then releases the old value. */
+static inline void field_replace(PyObject **field, PyObject *value)
+{
+    PyObject *old = *field;
+    *field = value;
+    Py_XDECREF(old);
+}
+
 /* Frees an instance of a heap type and releases its reference to the type. */
 static inline void object_free(PyObject *object)
 {
@@ -222,6 +244,8 @@ static inline const char *uuid_text(const uint8_t *uuid, char text[33])
 /* ---- module.c */
 
 struct state *state_of(PyTypeObject *type);
+/* Returns the process ID, normally without a system call. */
+pid_t current_pid(void);
 
 /* ---- free_threading.c */
 
@@ -272,6 +296,12 @@ uint64_t deadline_after(uint64_t timeout_ns);
 
 /* Raises UnsettledItem if the `with` block that the caller is entering contains a yield. */
 int yield_refuse(struct state *state);
+
+/* ---- fast_tasks.c */
+
+extern PyType_Spec tasks_spec;
+extern PyType_Spec fast_method_spec;
+PyObject *queue_set_tasks(PyObject *object, PyObject *tasks);
 
 /* ---- error.c */
 
@@ -378,6 +408,7 @@ PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t 
 /* The two phases of a put, for event loops: publish an encoded body, then wait for its flush. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
+PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);
 
 PyObject *module_body_of(PyObject *module, PyObject *object);
 /* Returns a tuple with an encoded snapshot of each item of a put_many. */
@@ -590,6 +621,8 @@ extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
+/* Reserves and returns the next Item, or None on timeout. `range` may be NULL. */
+PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range);
 /* Creates an Item and releases item->segment. On failure the item is nacked. A NULL result without
  * an exception means that another thread settled the item while its body was being copied, and the
  * caller should reserve again. `body` is NULL or a bytes object that the core has filled. A peeked

@@ -324,6 +324,7 @@ static int queue_traverse(PyObject *object, visitproc visit, void *arg)
     Py_VISIT(Py_TYPE(object));
     Py_VISIT(((struct queue_object *)object)->encode);
     Py_VISIT(((struct queue_object *)object)->decode);
+    Py_VISIT(((struct queue_object *)object)->tasks);
     return 0;
 }
 
@@ -331,6 +332,7 @@ static int queue_clear(PyObject *object)
 {
     Py_CLEAR(((struct queue_object *)object)->encode);
     Py_CLEAR(((struct queue_object *)object)->decode);
+    Py_CLEAR(((struct queue_object *)object)->tasks);
     return 0;
 }
 
@@ -430,6 +432,8 @@ static PyMethodDef queue_methods[] = {
      "Returns (seq, ticket). Pass the ticket to _await_flush() unless it is None. If timeout\n"
      "is None, the call returns None instead of blocking. For an import, pass the item's\n"
      "metadata instead of a delay. If an imported item is a duplicate, the seq is 0."},
+    {"_count_dropped", queue_count_dropped, METH_NOARGS,
+     "Count an item that was dropped because _claim() found the queue full."},
     {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
     {"_await_flush", queue_await_flush, METH_O,
      "Wait for the flush identified by a ticket from _claim()."},
@@ -460,6 +464,7 @@ static PyMethodDef queue_methods[] = {
      "Accept items again after :meth:`seal`. The change is durable on return.\n\n"
      "Raises:\n"
      "    Closed: This handle is closed."},
+    {"_set_tasks", queue_set_tasks, METH_O, "Set the FastTasks object behind get(), or None."},
     {"_share", queue_share, METH_O,
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,

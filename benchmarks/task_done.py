@@ -1,0 +1,152 @@
+"""Measure get() and task_done(), the interface of the standard library's queues.
+
+The first comparison drains a backlog of 100-byte items in one process, under the default policy.
+The second sends pickled dicts from one process to another.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import harness
+import systems
+from systems import BODY, load
+
+BACKLOG = 50_000
+EVENT = {
+    "id": 1234567,
+    "type": "order.created",
+    "user": "somebody@example.com",
+    "amount": 17.5,
+    "tags": ["new", "mobile"],
+    "address": {"city": "Lisbon", "postcode": "1100-148"},
+}
+
+
+def _work(q: Any, count: int) -> None:
+    for _ in range(count):
+        q.get()
+        q.task_done()
+
+
+def _reserve_ack(q: Any) -> float:
+    consumer = q.consumer()
+    started = time.perf_counter()
+    for _ in range(BACKLOG):
+        consumer.reserve().ack()
+    return time.perf_counter() - started
+
+
+def _get_task_done(q: Any) -> float:
+    q.get()  # This takes the consumer role.
+    q.task_done()
+    started = time.perf_counter()
+    _work(q, BACKLOG)
+    return time.perf_counter() - started
+
+
+def _two_in_progress(q: Any) -> float:
+    previous = q.get()
+    started = time.perf_counter()
+    for _ in range(BACKLOG):
+        value = q.get()
+        q.task_done(previous)
+        previous = value
+    seconds = time.perf_counter() - started
+    q.task_done(previous)
+    return seconds
+
+
+def _backlog(options: harness.Options) -> harness.Report:
+    mpqueue, path = load("mpqueue"), options.directory / "backlog"
+    variants: dict[str, Callable[[Any], float]] = {
+        "reserve, ack": _reserve_ack,
+        "get, task_done": _get_task_done,
+        "get, task_done, two in progress": _two_in_progress,
+    }
+    rows = [harness.Row(name, []) for name in variants]
+    for row in rows * options.rounds:
+        with mpqueue.Queue(path) as q:
+            q.put_many([BODY] * (BACKLOG + 1), atomic=False)
+            row.rates.append(BACKLOG / variants[row.name](q))
+        mpqueue.destroy(path)
+    report = harness.Report("Draining a backlog, default policy", rows)
+    report.ratio(
+        "task_done/backlog", "get, task_done relative to reserve", rows[1].name, rows[0].name
+    )
+    return report
+
+
+class _Dicts(systems.System):
+    def open(self) -> Any:
+        raise NotImplementedError(self.name)
+
+    def produce(self, count: int) -> Iterator[None]:
+        q = self.open()
+        yield
+        for _ in range(count):
+            q.put(EVENT)
+        yield
+        q.close()
+
+
+class Mpqueue(_Dicts):
+    name = "mpqueue none"
+    note = "put, get, task_done"
+
+    def prepare(self, directory: Path) -> None:
+        super().prepare(directory)
+        self.open().close()
+
+    def finish(self, directory: Path) -> None:
+        load("mpqueue").destroy(directory / "queue")
+
+    def open(self) -> Any:
+        path = self.directory / "queue"
+        return load("mpqueue").Queue(path, durability="none", codec="unsafe-pickle")
+
+    def consume(self, count: int) -> Iterator[None]:
+        q = self.open()
+        yield
+        _work(q, count)  # In a generator, each call would also be checked for a yield.
+        yield
+        q.close()
+
+
+class Standard(_Dicts):
+    name = "multiprocessing.Queue"
+    note = "put, get"
+
+    def prepare(self, directory: Path) -> None:
+        super().prepare(directory)
+        self._queue = multiprocessing.get_context("fork").Queue()
+
+    def open(self) -> Any:
+        return self._queue
+
+    def consume(self, count: int) -> Iterator[None]:
+        q = self.open()
+        yield
+        for _ in range(count):
+            q.get()
+        yield
+
+
+def _dicts(options: harness.Options) -> harness.Report:
+    rows = harness.interleave([Mpqueue(), Standard()], options, producers=1, consumers=1)
+    report = harness.Report("Pickled dicts, 1 producer, 1 consumer", rows)
+    report.ratio("task_done/dicts", f"relative to {Standard.name}", Mpqueue.name, Standard.name)
+    return report
+
+
+def measure(options: harness.Options) -> Sequence[harness.Report]:
+    """Report items per second."""
+    return [_backlog(options), _dicts(options)]
+
+
+if __name__ == "__main__":
+    harness.main(__doc__, measure)
