@@ -21,6 +21,7 @@ from pathlib import Path
 import commands
 import device
 import durable
+import event_loop
 import flow
 import growth
 import harness
@@ -28,18 +29,23 @@ import idle_cpu
 import instructions
 import large
 import latency
+import log_handlers
 import memory
 import one_process
 import open_time
 import plot
 import sides
 import sync_overhead
+import task_done
 import throughput
 
 MODULES = (
     one_process,
     throughput,
     sides,
+    task_done,
+    event_loop,
+    log_handlers,
     instructions,
     large,
     latency,

@@ -1,7 +1,8 @@
 """A logging handler that puts records into a queue.
 
 As in the standard library, a log call propagates only exceptions such as KeyboardInterrupt. The
-handler's lock is held during a put, so other threads that log wait for it.
+handler's lock is held while a record is added to the queue, but not while the log call
+waits for the disk, so that the records of several threads can share one flush.
 """
 
 from __future__ import annotations
@@ -9,18 +10,23 @@ from __future__ import annotations
 import copy
 import logging
 import logging.handlers
-import os
 import threading
 from typing import Any
 
 import mpqueue
 from mpqueue._core.queue import Path
+from mpqueue._native import getpid
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
 
 _DEFERRED_MAX = 100
 _IDLE = (0, 0)
+
+
+class _PerThread(threading.local):
+    # During handle(), the flushes that it must wait for, each as a queue and a ticket.
+    flushes: list[tuple[Any, int]] | None = None
 
 
 class QueueHandler(logging.handlers.QueueHandler):
@@ -79,7 +85,8 @@ class QueueHandler(logging.handlers.QueueHandler):
         super().__init__(opened)
         self.listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
-        self._reset(os.getpid())
+        self._this_thread = _PerThread()
+        self._reset(getpid())
 
     def _reset(self, pid: int) -> None:
         """Reset the per-process state, which a forked child must not inherit."""
@@ -120,12 +127,52 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._put(record)
 
     def _put(self, body: bytes) -> None:
-        seq = self.queue.put(body, True, self._timeout, on_full="drop")
-        if seq is None:
+        queue, flushes = self.queue, self._this_thread.flushes
+        if flushes is None or type(queue).put is not mpqueue.Queue.put:
+            accepted = queue.put(body, True, self._timeout, on_full="drop") is not None
+        else:
+            accepted = self._publish(body, flushes)
+        if not accepted:
             raise mpqueue.Full(
                 f"{self.queue.path}: the queue is full, so the log record was dropped; start or "
                 "speed up the listener, or raise the queue's limits"
             )
+
+    def _publish(self, body: bytes, flushes: list[tuple[Any, int]]) -> bool:
+        """Put a record, but add its flush to `flushes`. Return False if the record was dropped."""
+        queue = self.queue
+        encoded = body if queue._encode is None else queue._encode(body)
+        try:
+            _, ticket = queue._claim(encoded, None, self._timeout)
+        except mpqueue.Full:
+            queue._count_dropped()
+            return False
+        if ticket is not None:
+            flushes.append((queue, ticket))
+        return True
+
+    def handle(self, record: logging.LogRecord) -> Any:
+        """Filter and emit a record, and wait until it is as durable as the queue's policy requires.
+
+        Args:
+            record: The record to put.
+
+        Returns:
+            A true value if the record passed the filters.
+        """
+        flushes: list[tuple[Any, int]] = []
+        outer = self._this_thread.flushes
+        try:
+            self._this_thread.flushes = flushes
+            result = super().handle(record)
+        finally:
+            self._this_thread.flushes = outer
+        for queue, ticket in flushes:
+            try:
+                queue._await_flush(ticket)
+            except Exception:
+                self.handleError(record)
+        return result
 
     def emit(self, record: logging.LogRecord) -> None:
         """Put a record into the queue. `handle()` calls this method with the handler's lock held.
@@ -135,7 +182,7 @@ class QueueHandler(logging.handlers.QueueHandler):
         Args:
             record: The record to put.
         """
-        pid = os.getpid()
+        pid = getpid()
         if pid != self._pid:
             self._reset(pid)
             # A forked child reattaches to the queue on first use. Trigger that here, so that the

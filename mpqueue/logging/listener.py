@@ -4,6 +4,10 @@ A record is acked when every handler has accepted it and flushed without an erro
 errors in `handleError`, so the `watch` module detects them. A record that fails stays reserved and
 is retried on the handlers that failed. This preserves the order, and an outage does not count
 toward the queue's `max_attempts`.
+
+Records are flushed and acked in batches if a handler buffers them or an ack waits for the disk. A
+batch ends when no record is ready, so it never waits for more records. After a failure, the records
+that are not known to be flushed are retried one at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +22,6 @@ import select
 import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import Any, Self
 
 import mpqueue
@@ -30,6 +33,8 @@ from mpqueue.logging import watch
 POLL_S = 0.1  # How often an idle listener checks for a stop request.
 PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
 PAUSE_MAX_S = 5.0
+BATCH_RECORDS = 256
+BATCH_S = 0.05
 _NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -42,7 +47,8 @@ class QueueListener(logging.handlers.QueueListener):
 
     Stopping the listener does not affect producers, and remaining records stay in the queue.
     Delivery is at least once, because a crash between a write and its ack repeats the record. Use
-    `mpqueue logd` to write each record exactly once.
+    `mpqueue logd` to write each record exactly once. A handler that buffers records is flushed
+    once for a batch of up to 256 records, and receives them again if it fails.
 
     During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
@@ -116,6 +122,9 @@ class QueueListener(logging.handlers.QueueListener):
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
         self._watch = watch.Watch()
+        self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []  # with the first attempts
+        self._commit_at = 0.0
+        self._acks_wait = queue.options.durability == "sync"
         self._previous_failed = False
         self._thread = threading.Thread(target=self._monitor, name="mpqueue-log", daemon=True)
         self._thread.start()
@@ -161,28 +170,83 @@ class QueueListener(logging.handlers.QueueListener):
     def _monitor(self) -> None:
         """Run the thread. A queue error ends it and is reported by `threading.excepthook`."""
         with contextlib.closing(self._watch), self._consumer:
-            while self._step():
-                pass
+            try:
+                while self._step():
+                    pass
+            finally:
+                self._release_batch()
 
     def _step(self) -> bool:
         """Handle at most one record. Return False if the thread must stop."""
         stopping = self._stopping.is_set()
-        wait = not stopping or self._consumer.queue.stats().floor < self._limit
         try:
-            item = self._next(POLL_S if wait else 0.0)
+            item = self._next(0.0)
+            if item is None and self._batch:
+                return self._commit()
+            if item is None and (not stopping or self._consumer.queue.stats().floor < self._limit):
+                item = self._next(POLL_S)
         except mpqueue.Sealed:
             return False
         except mpqueue.Corrupt as error:
+            proceed = self._commit()
             self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"), set())
-            return True
+            return proceed
         if item is None:
             return not stopping
+        if stopping and item.seq >= self._limit:
+            item._unreserve()
+            self._commit()
+            return False
+        return self._add(item)
+
+    def _add(self, item: mpqueue.Item) -> bool:
+        """Pass a record to the handlers. Return False if the thread must stop."""
         try:
-            return not (stopping and item.seq >= self._limit) and self._deliver(item)
+            item.extend_lease(_LEASE_S)
+            attempt = self._write(item, set(), batch=True)
+            if not (attempt.errors or attempt.buffered or self._batch or self._acks_wait):
+                item.ack()  # A batch would save nothing, and a crash would repeat more records.
+                self._previous_failed = False
+                return True
         except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.
             return True
-        finally:
+        except BaseException:
             item._unreserve()
+            raise
+        now = time.monotonic()
+        if not self._batch:
+            self._commit_at = now + BATCH_S
+        self._batch.append((item, attempt))
+        if attempt.errors or len(self._batch) >= BATCH_RECORDS or now >= self._commit_at:
+            return self._commit()
+        return True
+
+    def _commit(self) -> bool:
+        """Flush the handlers and settle the batch. Return False if the thread must stop."""
+        if not self._batch:
+            return True
+        flushed = watch.flush([attempt for _, attempt in self._batch])
+        complete, incomplete = [], []
+        for item, attempt in self._batch:
+            if attempt.errors or not flushed.issuperset(attempt.buffered):
+                written = attempt.written | flushed.intersection(attempt.buffered)
+                incomplete.append((item, written, attempt.errors))
+            else:
+                complete.append(item)
+                self._previous_failed = False
+        with contextlib.suppress(mpqueue.StaleItem):
+            self._consumer.ack_many(complete)
+        for each in incomplete:
+            with contextlib.suppress(mpqueue.StaleItem):
+                if not self._retry(*each):
+                    return False
+        self._release_batch()
+        return True
+
+    def _release_batch(self) -> None:
+        """Return the unsettled records of the batch to the queue."""
+        while self._batch:
+            self._batch.pop()[0]._unreserve()
 
     def _next(self, seconds: float) -> mpqueue.Item | None:
         if self._is_greenlet:  # Wait in select(), because a wait in C would stall all greenlets.
@@ -194,22 +258,25 @@ class QueueListener(logging.handlers.QueueListener):
             seconds = 0
         return self._consumer.reserve(seconds)
 
-    def _deliver(self, item: mpqueue.Item) -> bool:
-        """Retry a record until it is settled. Returns False if the listener must stop first."""
-        written: set[int] = set()
+    def _retry(self, item: mpqueue.Item, written: set[int], errors: list[BaseException]) -> bool:
+        """Retry a record until it is settled. Returns False if the listener must stop first.
+
+        `errors` are those of the first attempt, or empty if only the flush of the batch failed.
+        """
         attempts = 0
         backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
         while True:
             item.extend_lease(_LEASE_S)
             attempts += 1
-            errors = self._write(item, written)
+            if attempts > 1 or not errors:
+                errors = self._write(item, written).errors
             stopping = self._stopping.is_set()
             # While stopping, a record gets only one attempt. Do not dead-letter two records in a
             # row then, because an outage could otherwise dead-letter the whole backlog.
             exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
             if errors and exhausted and not self._is_outage(item, errors, written):
                 if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
-                    errors = self._write(item, written)
+                    errors = self._write(item, written).errors
                 if errors and self._dead_letter(item, errors[0]):
                     return True
             if not errors:
@@ -220,11 +287,16 @@ class QueueListener(logging.handlers.QueueListener):
                 return False
             self._stopping.wait(backoff.next())
 
-    def _write(self, item: mpqueue.Item, written: set[int]) -> list[BaseException]:
+    def _write(self, item: mpqueue.Item, written: set[int], batch: bool = False) -> watch.Attempt:
+        """Pass an item's record to the handlers. With `batch`, the caller must flush them."""
+        attempt = watch.Attempt(written, batch)
         try:
-            return self._emit(records.from_item(item), written)
+            record = records.from_item(item)
         except mpqueue.CodecError as error:
-            return [error]
+            attempt.errors.append(error)
+        else:
+            self._watch.run(self, record, attempt)
+        return attempt
 
     def _is_outage(
         self, item: mpqueue.Item, errors: list[BaseException], written: set[int]
@@ -272,21 +344,15 @@ class QueueListener(logging.handlers.QueueListener):
 
         Each handler that succeeds is added to `written`.
         """
-        with self._watch.attempt(self.handlers, record, written) as attempt:
-            try:
-                handle: Callable[..., object] = self.handle
-                attempt.check(self, "handle", handle(record))
-            except Exception as error:  # Raised by prepare() or by an overridden handle().
-                attempt.errors.append(error)
-        for failure in attempt.errors:
-            if isinstance(failure, watch.AsynchronousMethod):
-                raise failure  # Stop, because every record would otherwise be dead-lettered.
+        attempt = watch.Attempt(written, batch=False)
+        self._watch.run(self, record, attempt)
         return attempt.errors
 
     def handle(self, record: logging.LogRecord) -> None:
-        """Pass a record to each handler that has not yet written it, and flush that handler.
+        """Pass a record to each handler that has not yet written it.
 
-        An exception from a handler is passed to that handler's `handleError`.
+        Each handler is flushed now, or at the end of the batch if it buffers records. An exception
+        from a handler is passed to that handler's `handleError`.
 
         Args:
             record: A record that was read from the queue.

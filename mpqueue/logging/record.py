@@ -7,6 +7,7 @@ are stored as JSON values if possible, and as strings otherwise.
 from __future__ import annotations
 
 import copy
+import functools
 import json
 import logging
 import time
@@ -41,6 +42,7 @@ _FIELDS: dict[str, tuple[type, ...]] = {
 """The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
 all other attributes of the record."""
 
+_ABSENT: dict[str, Any] = dict.fromkeys(_FIELDS)
 _COPIED = tuple(name for name in _FIELDS if name not in ("message", "exc_text", "stack_info"))
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_FIELDS, "asctime", "msg"}
 _CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
@@ -108,6 +110,14 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     return _as_json(fields).encode("ascii")
 
 
+@functools.lru_cache(maxsize=64)
+def _check_types(types: tuple[type, ...]) -> None:
+    """Raise ValueError unless the types, in the order of `_FIELDS`, are those of a valid record."""
+    for (name, allowed), kind in zip(_FIELDS.items(), types, strict=True):
+        if kind not in allowed:
+            raise ValueError(f"{name} {'is missing' if kind is _NULL else 'has the wrong type'}")
+
+
 def decode(body: bytes) -> logging.LogRecord:
     """Deserialize a log record.
 
@@ -122,19 +132,23 @@ def decode(body: bytes) -> logging.LogRecord:
         ValueError: The body is not a valid log record.
     """
     try:
-        value = _decoder.decode(str(body, "utf-8"))
+        text = str(body, "utf-8")
+        # raw_decode() is faster, but it allows trailing data and rejects leading whitespace.
+        value, end = _decoder.raw_decode(text) if text[:1] == "{" else (None, -1)
+        if end != len(text):
+            value = _decoder.decode(text)
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("the body is not a JSON object")
     # Bypass LogRecord.__init__(), which would record this process, not the sender.
     record = logging.LogRecord.__new__(logging.LogRecord)
-    fields = vars(record)
-    get = value.get
-    for name, kinds in _FIELDS.items():
-        fields[name] = field = get(name)
-        if type(field) not in kinds:
-            raise ValueError(f"{name} {'is missing' if field is None else 'has the wrong type'}")
+    extra = value.pop("extra", None)
+    fields = _ABSENT | value
+    if len(fields) > len(_ABSENT):
+        fields = {name: fields[name] for name in _ABSENT}
+    _check_types(tuple(map(type, fields.values())))
+    record.__dict__ = fields
     created = fields["created"]
     if not 0 <= created <= _CREATED_MAX:
         raise ValueError(f"created is not a valid timestamp: {created}")
@@ -142,7 +156,6 @@ def decode(body: bytes) -> logging.LogRecord:
         fields["levelname"] = logging.getLevelName(fields["levelno"])
     if fields["msecs"] is None:
         fields["msecs"] = float(int((created - int(created)) * 1000))
-    extra = value.get("extra")
     if isinstance(extra, dict):
         fields.update((name, extra[name]) for name in extra if name not in _KNOWN)
     fields["msg"] = fields["message"]
@@ -162,6 +175,8 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
 def payload(item: Item[Any]) -> bytes:
     """Return the decoded body of an item, as JSON if it is not bytes. Raises CodecError."""
     value = item.value
+    if type(value) is bytes:
+        return value
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     return _encoder.encode(_safe(value, False)).encode("ascii")

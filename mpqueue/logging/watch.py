@@ -2,12 +2,11 @@
 
 A handler can dispatch a record to any logger, so every handler in the process is watched. Its
 methods are wrapped while at least one listener runs. The wrappers have an effect only in a thread
-that is inside `Watch.attempt()`.
+that is inside `Watch.run()` or `flush()`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import logging
@@ -16,11 +15,26 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, Literal
 
 WRITING_METHODS = ("handle", "emit", "flush")
+
+# When the listener flushes a handler: never because emit() does so, after each record, or after
+# each batch. A failure repeats the whole batch, so batches are not used if flush() is cheap.
+_Flush = Literal["never", "record", "batch"]
+_FLUSHING_EMITS = (
+    logging.StreamHandler.emit,
+    logging.FileHandler.emit,
+    logging.handlers.BaseRotatingHandler.emit,
+    logging.handlers.WatchedFileHandler.emit,
+)
+_CHEAP_FLUSHES = (
+    None,
+    logging.Handler.flush,
+    logging.StreamHandler.flush,
+    logging.handlers.MemoryHandler.flush,
+)
 
 
 class AsynchronousMethod(TypeError):
@@ -34,17 +48,32 @@ class AsynchronousMethod(TypeError):
         )
 
 
-@dataclass
 class Attempt:
     """One attempt to write a record. Handlers are identified by their id()."""
 
-    created: float
-    """The record's creation time, which also identifies copies of the record."""
-    written: frozenset[int]
-    """The handlers that wrote the record in an earlier attempt, and are now skipped."""
-    errors: list[BaseException] = field(default_factory=list)
-    succeeded: set[int] = field(default_factory=set)
-    failed: set[int] = field(default_factory=set)
+    __slots__ = (
+        "batch",
+        "buffered",
+        "buffering",
+        "created",
+        "errors",
+        "nested",
+        "results",
+        "written",
+    )
+
+    def __init__(self, written: set[int], batch: bool) -> None:
+        # The handlers that have written and flushed the record. Those from an earlier attempt are
+        # skipped, and those that succeed now are added when this attempt ends.
+        self.written = written
+        self.batch = batch  # Whether flush() will be called for this attempt.
+        # The handlers that accepted the record and await that call, each with the record.
+        self.buffered: dict[int, tuple[Any, logging.LogRecord]] = {}
+        self.created: float | None = None  # The creation time identifies copies of the record.
+        self.errors: list[BaseException] = []
+        self.results: dict[int, bool] = {}  # Whether each flushed or failed handler succeeded.
+        self.nested = False  # Whether a handler is running.
+        self.buffering = False  # Whether that handler may pass on earlier records of the batch.
 
     def check(self, owner: object, name: str, result: object) -> None:
         """Record an error if a method returned a coroutine instead of writing."""
@@ -59,11 +88,12 @@ class _Wrapped:
     def __init__(self, handler: logging.Handler) -> None:
         self.watchers = 0
         wrappers: dict[str, Any] = {
-            "handle": _handle,
-            "emit": _call,
-            "flush": _call,
+            "handle": functools.partial(_handle, _flush_policy(handler)),
             "handleError": _handle_error,
         }
+        for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
+            if getattr(getattr(handler, name), "__func__", ...) not in standard:
+                wrappers[name] = _call
         if isinstance(handler, logging.handlers.HTTPHandler):
             wrappers["getConnection"] = _checked_connection
         own = vars(handler)
@@ -83,10 +113,11 @@ class _Wrapped:
                     self._own[name] = self._previous[name]
 
 
-_attempts: dict[threading.Thread, Attempt] = {}
+_attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
 _wrapped: dict[int, _Wrapped] = {}
 _lock = threading.Lock()
 os.register_at_fork(after_in_child=_lock._at_fork_reinit)  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=_attempts.clear)
 
 
 class Watch:
@@ -97,19 +128,26 @@ class Watch:
         self._newest: list[weakref.ref[logging.Handler]] | None = None
         self._handlers: object = None
 
-    @contextlib.contextmanager
-    def attempt(
-        self, handlers: Iterable[object], record: logging.LogRecord, written: set[int]
-    ) -> Iterator[Attempt]:
-        """Collect the errors of the block, and add the handlers that succeed to `written`."""
-        self._refresh(handlers)
-        thread = threading.current_thread()
-        attempt = _attempts[thread] = Attempt(record.created, frozenset(written))
+    def run(self, listener: Any, record: logging.LogRecord, attempt: Attempt) -> None:
+        """Call `listener.handle(record)`, and store the outcome in `attempt`."""
+        self._refresh(listener.handlers)
+        attempt.created = record.created
+        thread = threading.get_ident()
+        _attempts[thread] = attempt
         try:
-            yield attempt
+            if (result := listener.handle(record)) is not None:
+                attempt.check(listener, "handle", result)
+        except Exception as error:  # Raised by prepare() or by an overridden handle().
+            attempt.errors.append(error)
         finally:
-            del _attempts[thread]
-            written |= attempt.succeeded - attempt.failed
+            _attempts.pop(thread, None)
+        for key, succeeded in attempt.results.items():
+            if succeeded:
+                attempt.written.add(key)
+            else:
+                attempt.buffered.pop(key, None)
+        if attempt.errors:
+            _refuse_asynchronous(attempt)
 
     def _refresh(self, handlers: Iterable[object]) -> None:
         """Watch the current handlers of the process, if any were created since the last call."""
@@ -154,40 +192,97 @@ def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
 
 def write(handler: Any, record: logging.LogRecord) -> None:
     """Pass a record to a handler, or to any other object with a `handle()` method."""
-    attempt = _current()
-    if attempt is None or isinstance(handler, logging.Handler):
+    if isinstance(handler, logging.Handler):
         handler.handle(record)
     else:
-        _handle(handler, "handle", handler.handle, record)
+        _handle(_flush_policy(handler), handler, "handle", handler.handle, record)
+
+
+def flush(attempts: list[Attempt]) -> set[int]:
+    """Flush the handlers that buffered the records of a batch, and return those that succeeded.
+
+    Only the last of the attempts may have errors.
+    """
+    handlers = {key: value for attempt in attempts for key, value in attempt.buffered.items()}
+    flushed, thread = set(), threading.get_ident()
+    for key, (handler, record) in handlers.items():
+        attempt = _attempts[thread] = Attempt(set(), batch=False)
+        attempt.buffering = True
+        try:
+            attempt.check(handler, "flush", handler.flush())
+        except Exception as error:
+            _report(attempt, handler, record, error)
+        finally:
+            _attempts.pop(thread, None)
+        _refuse_asynchronous(attempt)
+        # A handler that failed on the last record may have discarded its whole buffer.
+        if not attempt.errors and attempts[-1].results.get(key, True):
+            flushed.add(key)
+    return flushed
+
+
+def _refuse_asynchronous(attempt: Attempt) -> None:
+    for error in attempt.errors:
+        if isinstance(error, AsynchronousMethod):
+            raise error  # Stop the listener, because every record would be dead-lettered.
+
+
+def _report(attempt: Attempt, handler: Any, record: logging.LogRecord, error: Exception) -> None:
+    if isinstance(handler, logging.Handler):
+        handler.handleError(record)
+    else:
+        attempt.errors.append(error)
+
+
+def _flush_policy(handler: object) -> _Flush:
+    """Return when a handler must be flushed. Its methods must not be wrapped yet."""
+    handle, emit, flush = (
+        getattr(method := getattr(handler, name, None), "__func__", method)
+        for name in WRITING_METHODS
+    )
+    if handle is logging.Handler.handle and emit in _FLUSHING_EMITS:
+        return "never"
+    return "record" if flush in _CHEAP_FLUSHES else "batch"
 
 
 # ---- Wrappers. Each receives the handler, the method's name and the original method.
 
 
-def _handle(handler: Any, name: str, method: Callable[..., Any], record: Any) -> Any:
-    """Write and flush the record of the current attempt, unless the handler already has."""
-    attempt = _current()
-    # Another record is never skipped. Its errors count, because it may carry the same message.
-    if attempt is None or getattr(record, "created", None) != attempt.created:
+def _handle(
+    policy: _Flush, handler: Any, name: str, method: Callable[..., Any], record: Any
+) -> Any:
+    """Write the record of the current attempt, unless the handler already has."""
+    attempt = _attempts.get(threading.get_ident())
+    if attempt is None:
         return method(record)
-    return id(handler) in attempt.written or _write(attempt, handler, method, record)
-
-
-def _write(attempt: Attempt, handler: Any, handle: Callable[..., Any], record: Any) -> Any:
-    before, emitted = len(attempt.errors), None
+    # Another record is never skipped. Its errors count, because it may carry the same message.
+    key, is_current = id(handler), getattr(record, "created", None) == attempt.created
+    if not (is_current or attempt.buffering):
+        return method(record)
+    if is_current and key in attempt.written:
+        return True
+    # A nested handler is flushed now, because a retry would skip the handler that leads to it.
+    defer = policy == "batch" and attempt.batch and not attempt.nested
+    before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
+    attempt.nested = True
+    attempt.buffering |= defer
     try:
-        emitted = handle(record)
-        attempt.check(handler, "handle", emitted)
-        if hasattr(handler, "flush"):
+        if (emitted := method(record)) is not True:
+            attempt.check(handler, name, emitted)
+        if policy != "never" and not defer and hasattr(handler, "flush"):
             attempt.check(handler, "flush", handler.flush())
         if emitted and len(attempt.errors) == before and _has_discarded(handler, record):
             raise ConnectionError(f"{handler!r} is closed or has no destination")
     except Exception as error:
-        if isinstance(handler, logging.Handler):
-            handler.handleError(record)
-        else:
-            attempt.errors.append(error)
-    (attempt.succeeded if len(attempt.errors) == before else attempt.failed).add(id(handler))
+        _report(attempt, handler, record, error)
+    finally:
+        attempt.nested, attempt.buffering = outer
+    if len(attempt.errors) > before:
+        attempt.results[key] = False
+    elif defer:
+        attempt.buffered[key] = handler, record
+    elif is_current:
+        attempt.results.setdefault(key, True)
     return emitted
 
 
@@ -205,7 +300,7 @@ def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: A
 
 
 def _current() -> Attempt | None:
-    return _attempts.get(threading.current_thread())
+    return _attempts.get(threading.get_ident())
 
 
 def _checked_connection(

@@ -144,6 +144,43 @@ def test_flush_reaches_the_disk(logger: Logger, open_queue: OpenQueue) -> None:
     assert q.stats().unsynced_items == 0
 
 
+@pytest.mark.parametrize("codec", [None, "bytes+zstd"])
+def test_a_log_call_waits_for_the_disk_without_blocking_other_threads(
+    logger: Logger, spool: Path, codec: str | None
+) -> None:
+    meeting = threading.Barrier(2, timeout=30)
+
+    class Slow(mpqueue.Queue):
+        def _await_flush(self, ticket: int, /) -> None:
+            meeting.wait()
+            super()._await_flush(ticket)
+
+    with Slow(spool, codec=codec) as q:
+        log, _ = logger(q)
+        thread = threading.Thread(target=log.info, args=("record",))
+        thread.start()
+        while not (meeting.n_waiting or meeting.broken) and thread.is_alive():
+            pass
+        assert meeting.n_waiting == 1
+        log.info("record")
+        assert q.stats().unsynced_items == 0 and not meeting.broken
+        thread.join()
+        assert [decode(q.get()).msg for _ in range(2)] == ["record"] * 2
+        q.task_done(), q.task_done()
+
+
+def test_a_failed_flush_is_reported(
+    logger: Logger, spool: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Failing(mpqueue.Queue):
+        def _await_flush(self, ticket: int, /) -> None:
+            raise OSError("the flush failed")
+
+    with Failing(spool) as q:
+        logger(q)[0].info("record")
+    assert "the flush failed" in capsys.readouterr().err
+
+
 def test_record_logged_during_a_put_is_enqueued_after_it(
     logger: Logger, open_queue: OpenQueue
 ) -> None:

@@ -1,0 +1,107 @@
+"""Measure QueueHandler under the default policy, and QueueListener, each by itself.
+
+Every log call of the first comparison waits for the disk. In the second, each listener writes a
+backlog to a FileHandler. The standard listener's records are already pickled and wait in a
+multiprocessing.Queue, which another process keeps full.
+"""
+
+from __future__ import annotations
+
+import logging
+import logging.handlers
+import pickle
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import harness
+from systems import load
+
+BACKLOG = 10_000
+RECORD = logging.LogRecord("app", logging.INFO, "app.py", 1, "order 17 of somebody", None, None)
+
+
+def _log(path: Path, threads: int, seconds: float) -> float:
+    logger, handler = logging.Logger("app"), load("mpqueue.logging").QueueHandler(path)
+    logger.addHandler(handler)
+
+    def work() -> None:
+        while time.perf_counter() - started < seconds:
+            logger.info("order %d of %s", 17, "somebody")
+
+    workers = [threading.Thread(target=work) for _ in range(threads)]
+    started = time.perf_counter()
+    for worker in workers:
+        worker.start()
+    for worker in workers:
+        worker.join()
+    rate = len(handler.queue) / (time.perf_counter() - started)
+    handler.close()
+    load("mpqueue").destroy(path)
+    return rate
+
+
+def _time_listener(kind: Any, queue: Any, file: Path) -> float:
+    handler = logging.FileHandler(file, "w")
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    listener = kind(queue, handler)
+    started = time.perf_counter()
+    listener.start()
+    if kind is logging.handlers.QueueListener:
+        listener._thread.join()  # The sentinel follows the backlog.
+    else:
+        listener.stop()
+    seconds = time.perf_counter() - started
+    handler.close()
+    if (lines := file.read_bytes().count(b"\n")) != BACKLOG:
+        raise RuntimeError(f"the listener wrote {lines} of {BACKLOG} records")
+    return BACKLOG / seconds
+
+
+def _ours(directory: Path) -> float:
+    mpqueue, module = load("mpqueue"), load("mpqueue.logging")
+    with mpqueue.Queue(directory / "records") as q:
+        q.put_many([module.encode(RECORD)] * BACKLOG, atomic=False)
+        rate = _time_listener(module.QueueListener, q, directory / "log")
+    mpqueue.destroy(directory / "records")
+    return rate
+
+
+def _feed(queue: Any) -> None:
+    for body in [pickle.dumps(RECORD)] * BACKLOG + [pickle.dumps(None)]:
+        queue._sem.acquire()
+        queue._writer.send_bytes(body)
+
+
+def _standard(directory: Path) -> float:
+    queue = harness.CONTEXT.Queue()
+    feeder = harness.CONTEXT.Process(target=_feed, args=(queue,))
+    feeder.start()
+    while queue.empty():
+        time.sleep(0.01)
+    rate = _time_listener(logging.handlers.QueueListener, queue, directory / "log")
+    feeder.join()
+    queue.close()
+    return rate
+
+
+def measure(options: harness.Options) -> Sequence[harness.Report]:
+    """Report records per second."""
+    one, many = harness.Row("1 thread", []), harness.Row("16 threads", [])
+    ours, theirs = harness.Row("mpqueue.logging", []), harness.Row("logging.handlers", [])
+    for _ in range(options.rounds):
+        one.rates.append(_log(options.directory / "calls", 1, options.seconds))
+        many.rates.append(_log(options.directory / "calls", 16, options.seconds))
+        ours.rates.append(_ours(options.directory))
+        theirs.rates.append(_standard(options.directory))
+    calls = harness.Report("Durable log calls", [one, many])
+    calls.ratio("log_handlers/threads", "16 threads relative to 1", many.name, one.name)
+    listeners = harness.Report("QueueListener with a FileHandler", [ours, theirs])
+    listeners.ratio("log_handlers/listener", f"relative to {theirs.name}", ours.name, theirs.name)
+    return [calls, listeners]
+
+
+if __name__ == "__main__":
+    harness.main(__doc__, measure)
