@@ -3,7 +3,8 @@
 Both send 256-byte items in batches of 512 and wait for each batch to be confirmed. Both also make
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
-queue, checks the sink offset and acks. The test suite's helpers start the servers locally.
+queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
+alone and then replicated.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import contextlib
 import shutil
 import sys
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -65,12 +66,12 @@ class _Redis(systems.System):
     name = "redis-py, pipeline of XADD"
     package = "redis"
 
-    def __init__(self, broker: Any) -> None:
-        self._broker = broker
+    def __init__(self, connect: Callable[[], Any]) -> None:
+        self._connect = connect
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
-        with self._broker.client() as client:
+        with self._connect() as client:
             client.delete("direct")
             yield
             number = 0
@@ -87,12 +88,12 @@ class _Postgres(systems.System):
     name = "psycopg, COPY"
     package = "psycopg"
 
-    def __init__(self, server: Any) -> None:
-        self._server = server
+    def __init__(self, url: str) -> None:
+        self._url = url
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
-        with load("psycopg").connect(self._server.conninfo) as connection:
+        with load("psycopg").connect(self._url) as connection:
             connection.execute("DROP TABLE IF EXISTS direct")
             connection.execute(
                 "CREATE TABLE direct (queue uuid, epoch bigint, seq bigint, payload bytea, "
@@ -120,13 +121,13 @@ class _Nats(systems.System):
     name = "nats-py, publish_async"
     package = "nats"
 
-    def __init__(self, broker: Any) -> None:
-        self._broker = broker
+    def __init__(self, urls: list[str]) -> None:
+        self._urls = urls
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
         with asyncio.Runner() as runner:
-            client = runner.run(load("nats").connect(self._broker.url))
+            client = runner.run(load("nats").connect(self._urls))
             stream = client.jetstream()
             yield
             runner.run(self._publish(stream, batches))
@@ -144,23 +145,61 @@ class _Nats(systems.System):
             await asyncio.gather(*acks)
 
 
-def _servers(running: contextlib.ExitStack) -> Iterator[tuple[str, _Forward, systems.System]]:
-    """Start each installed broker and yield its name, its forwarder and its direct client."""
-    brokers, databases = load("brokers"), load("databases")
-    if shutil.which("redis-server") is not None:
-        redis = brokers.Redis()
-        running.callback(redis.stop)
-        yield "redis", _Forward("redis", redis.url), _Redis(redis)
-    if databases.binaries() is not None:
-        postgres = databases.Server(databases.binaries())
-        running.callback(postgres.stop)
-        url = f"postgresql:///postgres?host={postgres.data.parent}&user=tester"
-        yield "postgres", _ForwardToPostgres("postgres", url), _Postgres(postgres)
-    if shutil.which("nats-server") is not None:
-        nats = brokers.Nats()
-        running.callback(nats.stop)
-        nats.call(lambda stream: stream.add_stream(name="mpq", subjects=["mpq.>"]))
-        yield "nats", _Forward("nats", nats.url), _Nats(nats)
+Contenders = tuple[str, _Forward, systems.System]
+
+
+@contextlib.contextmanager
+def _running(server: Any) -> Iterator[Any]:
+    try:
+        yield server
+    finally:
+        server.stop()
+
+
+def _redis_servers() -> Iterator[Contenders]:
+    if shutil.which("redis-server") is None:
+        return
+    clusters = load("clusters")
+    with _running(load("brokers").Redis()) as server:
+        yield "redis", _Forward("redis", server.url), _Redis(server.client)
+    for kind in ("redis-sentinel", "redis-cluster"):
+        with _running(clusters.CLUSTERS[kind]()) as cluster:
+            cluster.leader()
+            cluster.tolerate_slow_nodes()
+            yield kind, _Forward(kind, cluster.url), _Redis(cluster.client)
+
+
+def _postgres_servers() -> Iterator[Contenders]:
+    databases = load("databases")
+    if databases.binaries() is None:
+        return
+    with _running(databases.Server(databases.binaries())) as server:
+        url = f"postgresql:///postgres?host={server.data.parent}&user=tester"
+        yield "postgres", _ForwardToPostgres("postgres", url), _Postgres(url)
+    with _running(load("clusters").PostgresPair()) as pair:
+        kind, url = "postgres-standby", f"{pair.url}?target_session_attrs=read-write"
+        yield kind, _ForwardToPostgres(kind, url), _Postgres(url)
+
+
+def _nats_servers() -> Iterator[Contenders]:
+    if shutil.which("nats-server") is None:
+        return
+    config = {"name": "mpq", "subjects": ["mpq.>"]}
+    with _running(load("brokers").Nats()) as server:
+        server.call(lambda stream: stream.add_stream(**config))
+        yield "nats", _Forward("nats", server.url), _Nats([server.url])
+    with _running(load("clusters").NatsCluster()) as cluster:
+        cluster.ask(cluster.nodes[0], lambda stream: stream.add_stream(**config, num_replicas=3))
+        leader = cluster.leader()  # A random server would add a hop to only some of the runs.
+        url = leader.url.replace("//", f"//{leader.credentials}@")
+        yield "nats-cluster", _Forward("nats-cluster", url), _Nats([url])
+
+
+def _servers() -> Generator[Contenders, None, None]:
+    """Run each installed deployment in turn, and yield its name, forwarder and direct client."""
+    yield from _redis_servers()
+    yield from _postgres_servers()
+    yield from _nats_servers()
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
@@ -168,8 +207,8 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     options = replace(options, seconds=4 * options.seconds)
     sys.path += [str(TESTS / "support"), str(TESTS / "integration/forward")]
     reports = []
-    with contextlib.ExitStack() as running:
-        for kind, forwarder, peer in _servers(running):
+    with contextlib.closing(_servers()) as servers:
+        for kind, forwarder, peer in servers:
             contenders = harness.available(forwarder, peer)
             report = harness.Report(
                 f"{kind}: batches of {BATCH}, 256 bytes per item",

@@ -191,6 +191,19 @@ class RedisSentinel(_RedisDeployment):
             f"?sentinel_password={SENTINEL_PASSWORD}"
         )
 
+    def client(self) -> Any:
+        """Return the client library's own failover client."""
+        import redis
+
+        addresses = [("127.0.0.1", sentinel.port) for sentinel in self.sentinels]
+        group = redis.Sentinel(addresses, sentinel_kwargs={"password": SENTINEL_PASSWORD})
+        return group.master_for("main", password=PASSWORD)
+
+    def tolerate_slow_nodes(self) -> None:
+        """Prevent failovers that are caused by load."""
+        for sentinel in self.sentinels:
+            sentinel.run("SENTINEL", "SET", "main", "down-after-milliseconds", 60_000)
+
     def _views(self) -> list[dict[str, Any]]:
         views = []
         for sentinel in self.sentinels:
@@ -250,6 +263,17 @@ class RedisCluster(_RedisDeployment):
         for primary, replica in zip(self.nodes[:3], self.nodes[3:], strict=False):
             replica.run("CLUSTER REPLICATE", primary.run("CLUSTER MYID"))
         self.url = f"redis+cluster://:{PASSWORD}@{hosts(self.nodes)}"
+
+    def client(self) -> Any:
+        """Return the client library's own cluster client."""
+        import redis
+
+        return redis.RedisCluster("127.0.0.1", self.nodes[0].port, password=PASSWORD)
+
+    def tolerate_slow_nodes(self) -> None:
+        """Prevent failovers that are caused by load."""
+        for node in self.nodes:
+            node.run("CONFIG", "SET", "cluster-node-timeout", 60_000)
 
     def serves(self, uuid: str) -> bool:
         return self.slot(uuid) < 16384 // 3
