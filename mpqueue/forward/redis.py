@@ -14,7 +14,7 @@ server that has lost entries, and the next write would conceal that loss.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis import exceptions as errors
@@ -25,7 +25,9 @@ from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Pri
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 
 _OVERHEAD = 1 << 16
-_NO_ID = "0-0"
+_NO_ID = b"0-0"
+_STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
+_ENTRY = 3 * _STRING
 
 _ADD = """
 local last = '0-0'
@@ -57,13 +59,14 @@ class RedisStream:
     def __init__(self, url: str, options: SinkOptions) -> None:
         self._primary = Primary(url, options.timeout_s)
         self.name = self._primary.name
+        self.prefetch: Callable[[], None] = lambda: None
         self._options = options
         self._client: Any = None
-        self._add: Any = None
+        self._script = b""  # The SHA-1 digest of _ADD.
         self.unverified: list[str] = []
         self._warned = False
         self._key = ""
-        self._last_id: bytes | str = _NO_ID
+        self._last_id = _NO_ID
         self._body_max = 0
 
     def open(self, source: Source) -> None:
@@ -72,10 +75,10 @@ class RedisStream:
         self._key = f"mpq:{source.name}:{source.uuid}"
         try:
             self._client = self._primary.connect(self._key)
-            self._add = self._client.register_script(_ADD)
             self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             self._check_settings()
             self._check_stream()
+            self._script = self._client.script_load(_ADD).encode()
         except FAILURES as error:
             raise sink_error(error) from None
 
@@ -88,27 +91,36 @@ class RedisStream:
                 self._last_id = _NO_ID
                 return None
             raise sink_error(error) from None
-        last = self._last_id = found["last-generated-id"]
-        epoch, _, number = (last.decode() if isinstance(last, bytes) else last).partition("-")
+        last = found["last-generated-id"]
+        self._last_id = last if isinstance(last, bytes) else last.encode()
+        epoch, _, number = self._last_id.partition(b"-")
         return (int(epoch), int(number) - 1) if int(number) else None
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        arguments: list[bytes | str] = []
-        for offset, body, headers, _ in batch:
+        # The request is encoded here because the client's generic encoder is several times slower.
+        entries: list[bytes] = []
+        for (epoch, seq), body, headers, _ in batch:
             if len(body) > self._body_max:
-                if arguments:
+                if entries:
                     break
                 raise RecordRefused(
                     f"a body of {len(body)} bytes is too large for Redis; raise proto-max-bulk-len"
                 )
-            text = json.dumps(dict(headers)) if headers else ""
-            arguments += (f"{offset[0]}-{offset[1] + 1}", body, text)
+            name = b"%d-%d" % (epoch, seq + 1)
+            text = json.dumps(dict(headers)).encode() if headers else b""
+            entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
+        words = (b"EVALSHA", self._script, b"1", self._key.encode(), self._last_id)
+        start = [b"*%d\r\n" % (len(words) + 3 * len(entries))]
+        start += [_STRING % (len(word), word) for word in words]
+        connection = self._client.connection
         try:
-            accepted = int(self._add(keys=[self._key], args=[self._last_id, *arguments]))
+            connection.send_packed_command([b"".join(start + entries)])
+            self.prefetch()
+            accepted = int(connection.read_response())
         except FAILURES as error:
             raise sink_error(error) from None
-        self._last_id = arguments[-3]
+        self._last_id = name
         return accepted
 
     def close(self) -> None:

@@ -367,9 +367,9 @@ class NatsCluster(Cluster):
     @contextlib.contextmanager
     def lagging(self, leader: Any) -> Iterator[None]:
         follower = next(node for node in self.nodes if node is not leader)
-        follower.kill()  # It restarts without the writes that the other two have committed.
+        follower.pause()  # The other two are a majority, so they continue to commit.
         yield
-        follower.start()
+        follower.resume()
 
 
 class PostgresPair(Cluster):
