@@ -10,7 +10,9 @@ from mpqueue._model import layout
 
 _OWNER = layout.CONTROL.offset("owner")
 _TAKEOVERS = layout.CONTROL.offset("takeovers")
-_DETACHED = layout.CONTROL.offset("held_segments")
+_OLDEST = layout.CONTROL.offset("oldest_generation")
+_RECORD_SELECT = layout.CONTROL.offset("consumer_select")
+_HELD_ITEMS = layout.CONTROL.offset("consumer_record") + layout.CONSUMER_RECORD.offset("held_items")
 _MEMBERS = layout.CONTROL.offset("members_offset")
 _MAX_MEMBERS = layout.CONTROL.offset("max_members")
 _WORD = struct.Struct("<Q")
@@ -20,6 +22,7 @@ class Control:
     """A read-only mapping of the control file. It becomes stale after a simulated reboot."""
 
     def __init__(self, queue: Path) -> None:
+        self._queue = queue
         try:
             with open(queue / "control", "rb") as file:
                 self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -42,8 +45,10 @@ class Control:
 
     @property
     def detached(self) -> int:
-        """The number of detached segments."""
-        return self._word(_DETACHED)
+        """The number of segment files below the ring, but at most one for each held item."""
+        oldest, record = self._word(_OLDEST), self._word(_RECORD_SELECT) % 2
+        files = sum(int(path.name[-12:]) < oldest for path in self._queue.glob("segment-*"))
+        return min(files, self._word(_HELD_ITEMS + record * layout.CONSUMER_RECORD.size))
 
     def incarnations(self) -> dict[int, int]:
         """Return the pid of each member, keyed by incarnation."""

@@ -294,12 +294,16 @@ class Storm:
 
     def _sample(self) -> None:
         """Sample the resource usage of the long-lived processes and the queue directory."""
-        for child in self.children.of("steady-producer", "steady-consumer"):
-            self.monitors[child.kind].add(sample(child.pid))
-        # Detached segments are not a leak. Their number follows that of the waiting retries.
+        # Detached segments are not a leak. Their number follows that of the waiting retries, and
+        # the consumer maps each of them.
         control = Control(self.queue)
-        self.monitors["queue"].add({"files": sample_queue(self.queue)["files"] - control.detached})
+        detached = control.detached
         control.close()
+        for child in self.children.of("steady-producer", "steady-consumer"):
+            if (usage := sample(child.pid)) and child.kind == "steady-consumer":
+                usage["mappings"] -= detached
+            self.monitors[child.kind].add(usage)
+        self.monitors["queue"].add({"files": sample_queue(self.queue)["files"] - detached})
 
     def _inject_faults(self) -> None:
         started_at = self.progress_at = time.monotonic()
