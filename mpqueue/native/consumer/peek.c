@@ -29,6 +29,11 @@ static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct
     return next == NULL && key < MPQ_KEY_CRASHED ? mpq_ready_from(consumer, MPQ_KEY_CRASHED) : next;
 }
 
+static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    return entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts);
+}
+
 /* Advances the scan until the next `count` items to be delivered are in the ready heap. */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
@@ -39,9 +44,10 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
          entry != NULL && known < count &&
          !mpq_scan_goes_first(consumer, mpq_heap_key(&consumer->ready, entry));
          entry = ready_after(consumer, entry))
-        known++;
-    for (; status == MPQ_OK && known < count; known++)
-        status = mpq_scan_ahead(consumer, error);
+        known += !awaits_dead_letter(consumer, entry);
+    while (status == MPQ_OK && known < count &&
+           (status = mpq_scan_ahead(consumer, error)) == MPQ_OK)
+        known += !awaits_dead_letter(consumer, mpq_entry_of(consumer, consumer->read_seq - 1));
     return status;
 }
 
@@ -52,7 +58,7 @@ static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, ui
          entry = ready_after(consumer, entry)) {
         /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
          * lost or moves them to the dead-letter queue. */
-        if (!(entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts)) &&
+        if (!awaits_dead_letter(consumer, entry) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;
     }

@@ -112,6 +112,16 @@ static void a_pass_delivers_an_item_that_crashed_the_consumer_only_once(void)
     end();
 }
 
+static void a_peek_looks_past_an_item_without_attempts_left(void)
+{
+    start(64, 1);
+    PUT(0, 8, 0);
+    PUT(1, 8, 0);
+    fail(0);
+    CHECK_EQ(peek(0), 1);
+    end();
+}
+
 static void a_queue_without_backoff_keeps_strict_order(void)
 {
     put_items(2);
@@ -142,6 +152,7 @@ int main(void)
     RUN(an_item_that_keeps_crashing_the_consumer_goes_last);
     RUN(a_pass_delivers_every_ready_item_once);
     RUN(a_pass_delivers_an_item_that_crashed_the_consumer_only_once);
+    RUN(a_peek_looks_past_an_item_without_attempts_left);
     RUN(a_queue_without_backoff_keeps_strict_order);
     RUN(an_ordered_consumer_keeps_strict_order);
     return 0;
