@@ -1,14 +1,12 @@
-"""Compare sending 1 MiB items between processes with only copying and hashing them.
+"""Measure large items, and a backlog that has left the page cache.
 
-The baseline uses two semaphores and a shared ring of 1 MiB slots, as large as the queue's segments
-combined. Its producer copies each item in and hashes it. Its consumer hashes the item and, in the
-"bytes" case, copies it out.
+Every queue is new and has default options apart from its durability policy.
 """
 
 from __future__ import annotations
 
-import mmap
 import os
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,93 +15,123 @@ import harness
 import systems
 from systems import load
 
-SIZE = 1 << 20
-SLOTS = 64
-WARMUP_ITEMS = 2 * SLOTS  # untimed items that create the files and fault in the pages
-LARGE = os.urandom(SIZE)
+FRAME = 6_000_000  # the size of an uncompressed 1080p video frame
+BACKLOG_BYTES = 120_000_000
 
 
-class _Large(systems.Mpqueue):
-    def __init__(self, views: bool) -> None:
-        super().__init__("none", segment_size=1 << 24, max_segments=4, keep_segments=4)
-        self.views = views
-        self.name = "mpqueue, " + ("views" if views else "bytes")
+class _Mpqueue(systems.Mpqueue):
+    def __init__(self, durability: str, body: bytes) -> None:
+        super().__init__(durability)
+        self.body = body
 
     def produce(self, count: int) -> Iterator[None]:
-        q = self._open()
-        put = q.put
-        for items in (WARMUP_ITEMS, count):
-            for _ in range(items):
-                put(LARGE)
+        with self._open() as q:
             yield
-        q.close()
+            for _ in range(count):
+                q.put(self.body)
+            yield
 
     def consume(self, count: int) -> Iterator[None]:
-        q = self._open()
-        reserve = q.consumer(views=self.views).reserve
-        for items in (WARMUP_ITEMS, count):
-            for _ in range(items):
-                reserve().ack()
+        with self._open() as q, q.consumer() as consumer:
             yield
-        q.close()
+            for _ in range(count):
+                with consumer.reserve() as item:
+                    _ = item.body
+            yield
 
 
-class _Mapping(systems.System):
+class _FasterFifo(systems.FasterFifo):
+    def __init__(self, body: bytes) -> None:
+        super().__init__()
+        self.body = body
+
+    def produce(self, count: int) -> Iterator[None]:
+        yield
+        for _ in range(count):
+            self.queue.put(self.body, True, 600.0)
+        yield
+
+
+class _HashAndWrite(systems.System):
+    name = "XXH64 + write + fdatasync"
     note = "baseline without a queue"
 
-    def __init__(self, views: bool) -> None:
-        self.views = views
-        self.name = "memcpy + XXH64, " + ("views" if views else "bytes")
-
-    def prepare(self, directory: Path) -> None:
-        context = harness.CONTEXT
-        self.free_slots, self.ready = context.Semaphore(SLOTS), context.Semaphore(0)
-        with (directory / "ring").open("w+b") as file:
-            os.posix_fallocate(file.fileno(), 0, SLOTS * SIZE)
-            self.ring = mmap.mmap(file.fileno(), SLOTS * SIZE)
-
-    def _slots(self, count: int) -> Iterator[memoryview]:
-        ring = memoryview(self.ring)
-        slots = [ring[index * SIZE : (index + 1) * SIZE] for index in range(SLOTS)]
-        return (slots[index % SLOTS] for index in range(count))
+    def __init__(self, body: bytes) -> None:
+        self.body = body
 
     def produce(self, count: int) -> Iterator[None]:
         xxh64: Any = load("xxhash").xxh64_intdigest
-        for slots in (self._slots(WARMUP_ITEMS), self._slots(count)):
-            for slot in slots:
-                self.free_slots.acquire()
-                slot[:] = LARGE
-                xxh64(slot)
-                self.ready.release()
+        with open("file", "wb", buffering=0) as file:
             yield
-
-    def consume(self, count: int) -> Iterator[None]:
-        xxh64: Any = load("xxhash").xxh64_intdigest
-        for slots in (self._slots(WARMUP_ITEMS), self._slots(count)):
-            for slot in slots:
-                self.ready.acquire()
-                xxh64(slot)
-                if not self.views:
-                    bytes(slot)
-                self.free_slots.release()
+            for _ in range(count):
+                xxh64(self.body)
+                file.write(self.body)
+                os.fdatasync(file.fileno())
             yield
 
 
-def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Report the rates for reading bodies as bytes and as zero-copy views."""
-    contenders = [kind(views) for views in (False, True) for kind in (_Large, _Mapping)]
-    report = harness.Report(
-        "Items of 1 MiB, 1 producer -> 1 consumer, policy none",
-        harness.interleave(contenders, options, producers=1, consumers=1),
-    )
-    for variant in ("bytes", "views"):
-        report.ratio(
-            f"large/{variant}",
-            f"{variant} relative to memcpy + XXH64",
-            f"mpqueue, {variant}",
-            f"memcpy + XXH64, {variant}",
-        )
-    return [report]
+def _compare(
+    options: harness.Options, title: str, ours: systems.System, other: systems.System, items: int
+) -> harness.Report:
+    """Run a fixed number of items through both systems. A consumer runs if `other` has one."""
+    consumers = int(isinstance(other, _FasterFifo))
+    contenders = harness.available(ours, other)
+    report = harness.Report(title, [harness.Row(each.name, [], each.note) for each in contenders])
+    for _ in range(options.rounds):
+        for row, system in zip(report.rows, contenders, strict=True):
+            row.rates.append(harness.run_once(system, 1, consumers, items, options.directory))
+    report.ratio(f"large/{title}", f"relative to {other.name}", ours.name, other.name)
+    return report
+
+
+def _evict(files: Sequence[Path]) -> None:
+    for path in files:
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _cold_ratio(path: Path, size: int) -> float:
+    """Return the speed of draining an uncached backlog, relative to reading the same files."""
+    mpqueue: Any = load("mpqueue")
+    batch = [os.urandom(size)] * max(1, FRAME // size)
+    with mpqueue.Queue(path) as q:
+        for _ in range(BACKLOG_BYTES // FRAME):
+            q.put_many(batch, atomic=False)
+    files = sorted(path.glob("segment-*"))
+    _evict(files)
+    buffer, started = bytearray(1 << 20), time.perf_counter()
+    for name in files:
+        with name.open("rb", buffering=0) as file:
+            while file.readinto(buffer):
+                pass
+    reading = time.perf_counter() - started
+    _evict(files)
+    started = time.perf_counter()
+    with mpqueue.Queue(path) as q, q.consumer() as consumer:
+        while (item := consumer.reserve(0)) is not None:
+            item.ack()
+        draining = time.perf_counter() - started
+    mpqueue.destroy(path)
+    return reading / draining
+
+
+def _cold(options: harness.Options) -> harness.Report:
+    report = harness.Report("Draining a backlog that is not cached, relative to read()")
+    for label, size in ("1 KB", 1000), ("100 KB", 100_000), ("6 MB", FRAME):
+        ratios = [_cold_ratio(options.directory / "cold", size) for _ in range(options.rounds)]
+        report.metrics.append(harness.Metric(f"cold/{label}", f"items of {label}", ratios, "x"))
+    return report
+
+
+def measure(options: harness.Options) -> Iterator[harness.Report]:
+    """Report the transfer of large items, durable puts of them, and a drain from the disk."""
+    frame, photo = os.urandom(FRAME), os.urandom(100_000)
+    title = "Items of 6 MB, 1 producer -> 1 consumer"
+    yield _compare(options, title, _Mpqueue("none", frame), _FasterFifo(frame), 200)
+    for label, body, items in ("100 KB", photo, 1000), ("6 MB", frame, 30):
+        title = f"Durable puts of {label}"
+        yield _compare(options, title, _Mpqueue("group", body), _HashAndWrite(body), items)
+    yield _cold(options)
 
 
 if __name__ == "__main__":

@@ -27,6 +27,7 @@ import growth
 import harness
 import idle_cpu
 import instructions
+import journal
 import large
 import latency
 import log_handlers
@@ -38,6 +39,7 @@ import sides
 import sync_overhead
 import task_done
 import throughput
+import waiters
 
 MODULES = (
     one_process,
@@ -48,6 +50,8 @@ MODULES = (
     log_handlers,
     instructions,
     large,
+    journal,
+    waiters,
     latency,
     growth,
     sync_overhead,

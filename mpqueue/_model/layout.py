@@ -291,6 +291,7 @@ CONTROL = Layout(
     "recoveries:Q "
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I refused_bytes:Q "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
+    "large_body_generation:Q "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "
     "members_dead:Q delayed_end:Q retired:384s shared:384s",
 )

@@ -54,7 +54,7 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
         /* Make the commit visible before mpq_wake() checks for waiting producers. Otherwise a
          * producer could miss both the freed space and the wakeup. */
         atomic_thread_fence(memory_order_seq_cst);
-        mpq_wake(queue, &control->space_event, &control->space_waiting);
+        mpq_wake_next(queue, &control->space_event, &control->space_waiting);
     }
     if (consumer->isolation.blocking || mpq_drained(consumer))
         mpq_wake(queue, &control->items_event, &control->items_waiting);

@@ -105,6 +105,11 @@ struct mpq_consumer {
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
 
+    /* ---- state of the waiting threads (consumer/reserve_wait.c) */
+    _Atomic uint32_t waiting_threads;
+    _Atomic bool has_poller;
+    _Atomic bool has_observers; /* Some threads wait for items without reserving them. */
+
     /* ---- state of the cursor file */
     struct mpq_descriptor cursor_file;
     uint8_t *cursor_buffer;

@@ -46,6 +46,22 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
+/* Returns true if the way that a file is cached makes it suitable for reuse. A file that received a
+ * large body is slow to flush (see producer/body.c), so it is reused only under the policy `none`.
+ */
+static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
+{
+    struct mpq_control *control = queue->control;
+    if (generation > mpq_load(control->large_body_generation))
+        return true;
+    if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
+        return false;
+    /* The policy can change, so also cover the generation that the file will get. */
+    mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
+                                                        mpq_load(control->keep_segments) + 1);
+    return true;
+}
+
 /* Unlinks a segment file and frees its disk blocks. Unlinking alone would not free them while an
  * idle handle has the file mapped. Returns 0, or -1 with errno set. */
 static int delete_file(struct mpq_queue *queue, const char *name)
@@ -72,7 +88,8 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
     const uint64_t bytes = mpq_load(entry->bytes);
     const bool known = mpq_load(entry->generation) == generation;
-    *kept = known && bytes == queue->segment_size && may_keep(queue, generation);
+    *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
+            is_reusable(queue, generation);
     if (*kept) {
         /* The flag is not synced. Without it, a recovery that has no cursor would merely report the
          * reclaimed segments after this one as lost. */
@@ -283,7 +300,7 @@ static void reclaim_segments(struct mpq_consumer *consumer)
     mpq_segments_evict_freed(queue);
     mpq_guarded_unlock(queue);
     if (mpq_ring_used(queue, 0) != used)
-        mpq_wake(queue, &control->space_event, &control->space_waiting);
+        mpq_wake_next(queue, &control->space_event, &control->space_waiting);
 }
 
 void mpq_reclaim(struct mpq_consumer *consumer)

@@ -78,6 +78,7 @@ static void *notify_main(void *argument)
 {
     struct mpq_consumer *consumer = argument;
     mpq_io *io = consumer->queue->io;
+    mpq_store(consumer->has_observers, true);
     mpq_mutex_lock(&consumer->mutex);
     while (atomic_load(&consumer->closing) == 0) {
         if (consumer->notify_armed) {

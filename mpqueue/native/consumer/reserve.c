@@ -437,6 +437,7 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_scan_result out;
+    mpq_store(consumer->has_observers, true);
     consumer->peeking = true;
     if (check_pending(consumer, error))
         status = error->status;

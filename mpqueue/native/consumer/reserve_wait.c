@@ -5,7 +5,12 @@
  * position. If a producer died before publishing the head, the consumer turns the head into a gap.
  * If the producer died before flushing the head, the consumer flushes it.
  *
- * I1. Under these policies, a gap is durable before the consumer passes it. */
+ * If several threads wait, a put wakes only one of them, and only one of them, the poller, checks
+ * the queue at the usual short interval.
+ *
+ * I1. Under these policies, a gap is durable before the consumer passes it.
+ * I2. A thread that stops waiting wakes another if there is more work than it will take itself.
+ * I3. A put wakes every thread if any of them may be waiting only to peek. */
 #include "consumer/reserve_wait.h"
 
 #include "shm/control.h"
@@ -33,6 +38,9 @@
 /* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
+/* The longest sleep of a thread that is not the poller. It matters only if a wake-up is lost while
+ * the poller is busy with an item. */
+#define BACKUP_INTERVAL_NS (5 * MPQ_WAIT_INTERVAL_NS)
 
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 {
@@ -58,7 +66,7 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
                !consumer->isolation.blocking;
     *waits = consumer->idle_waits;
-    *interval_ns = mpq_min64(MPQ_WAIT_INTERVAL_NS, mpq_timers_next_timeout(consumer));
+    *interval_ns = mpq_timers_next_timeout(consumer);
     mpq_mutex_unlock(&consumer->mutex);
     return ready || *interval_ns == 0; /* A deadline may have passed since the check for work. */
 }
@@ -162,7 +170,7 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
 }
 
 static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call *call,
-                            struct mpq_error *error)
+                            uint64_t longest_ns, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -179,7 +187,11 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     mpq_mutex_unlock(&consumer->mutex);
     for (int i = 0; i < SPINS && mpq_visible_limit(queue) <= scan_limit; i++)
         mpq_cpu_relax();
-    struct mpq_waiter waiter = mpq_wait_arm(&control->items_event, &control->items_waiting);
+    const bool shared =
+        mpq_load(consumer->waiting_threads) > 1 && !mpq_load(consumer->has_observers);
+    struct mpq_waiter waiter =
+        (shared ? mpq_wait_arm_shared : mpq_wait_arm)(&control->items_event,
+                                                      &control->items_waiting);
     uint64_t interval_ns;
     if (poll_progress(consumer, &pending, &waits, &interval_ns))
         return MPQ_OK;
@@ -187,9 +199,9 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         status = check_claim(consumer, &cleared, error);
         if (status != MPQ_OK || cleared)
             return status;
-        interval_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), interval_ns);
+        longest_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), longest_ns);
     }
-    status = mpq_wait_sleep(queue, &waiter, call, interval_ns, error);
+    status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
     if (status == MPQ_OK) /* A signal handler may have forked, and this may be the child. */
         status = mpq_consumer_check(consumer, error);
     if (status != MPQ_OK)
@@ -210,6 +222,33 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     return status;
 }
 
+static bool has_work_for_two(struct mpq_consumer *consumer)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    const uint64_t tail = mpq_tail_read(consumer->queue->control).next_seq;
+    const uint64_t items = consumer->ready.count + tail - mpq_min64(consumer->read_seq, tail);
+    const bool result =
+        items > 1 && atomic_load(&consumer->closing) == 0 && mpq_reserve_has_work(consumer, true);
+    mpq_mutex_unlock(&consumer->mutex);
+    return result;
+}
+
+static mpq_status wait_with_others(struct mpq_consumer *consumer, const struct mpq_call *call,
+                                   struct mpq_error *error)
+{
+    struct mpq_control *control = consumer->queue->control;
+    atomic_fetch_add(&consumer->waiting_threads, 1);
+    const bool polls = !atomic_exchange(&consumer->has_poller, true);
+    const mpq_status status =
+        wait_once(consumer, call, polls ? MPQ_WAIT_INTERVAL_NS : BACKUP_INTERVAL_NS, error);
+    if (polls)
+        atomic_store(&consumer->has_poller, false);
+    if (atomic_fetch_sub(&consumer->waiting_threads, 1) > 1 && status == MPQ_OK &&
+        has_work_for_two(consumer))
+        mpq_wake_next(consumer->queue, &control->items_event, &control->items_waiting);
+    return status;
+}
+
 mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                             struct mpq_error *error)
 {
@@ -217,7 +256,7 @@ mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call
     if (status != MPQ_OK)
         return status;
     if (!mpq_dead_letter_run(consumer) && !mpq_compaction_run(consumer))
-        status = wait_once(consumer, call, error);
+        status = wait_with_others(consumer, call, error);
     mpq_exit(consumer->queue);
     return status;
 }

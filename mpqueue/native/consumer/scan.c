@@ -167,21 +167,32 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     return step_published(consumer, out, error);
 }
 
-#define READ_AHEAD (256u * 1024u)
+/* The scan keeps this much data on its way from the disk. The kernel truncates a request that
+ * exceeds the device's readahead size, whose default is the size of one step. */
+#define READ_AHEAD_BYTES (8u << 20)
+#define READ_AHEAD_STEP (128u << 10)
 
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    uint64_t to = MPQ_POSITION_GEN(consumer->limit) == segment->generation
-                      ? MPQ_POSITION_OFF(consumer->limit)
-                      : segment->bytes;
-    const uint64_t from = offset & ~(uint64_t)(MPQ_PAGE - 1);
-    to = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), from + READ_AHEAD);
+    const uint64_t visible = MPQ_POSITION_GEN(consumer->limit) == segment->generation
+                                 ? MPQ_POSITION_OFF(consumer->limit)
+                                 : segment->bytes;
+    const uint64_t page = ~(uint64_t)(MPQ_PAGE - 1);
+    const uint64_t from = mpq_max64(offset & page, segment->prefetched);
+    const uint64_t end = mpq_min64((visible + MPQ_PAGE - 1) & page, segment->bytes);
+    /* A segment that is larger than segment_size consists of a single item. */
+    const bool all =
+        end <= offset + 2 * READ_AHEAD_BYTES || segment->bytes > consumer->queue->segment_size;
+    const uint64_t to = all ? end : (offset + READ_AHEAD_BYTES) & page;
     /* Prefetch only if more than two pages are available. For fewer pages, as when the consumer
      * keeps up with the producers, page faults cost less than the prefetch. */
-    if (to > from + 2 * MPQ_PAGE && to <= segment->bytes)
-        mpq_segment_prefetch(segment, from, to);
-    segment->read_ahead = mpq_max64(to, offset + 1);
+    if (to > from + 2 * MPQ_PAGE) {
+        for (uint64_t at = from; at < to; at += READ_AHEAD_STEP)
+            mpq_segment_prefetch(segment, at, mpq_min64(at + READ_AHEAD_STEP, to));
+        segment->prefetched = to;
+    }
+    segment->read_ahead = mpq_max64(all ? end : to - READ_AHEAD_BYTES / 2, offset + 1);
 }
 
 static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out,

@@ -10,8 +10,8 @@
  * I1. A flush takes its number before the snapshot, and the snapshot before msync.
  * I2. flush_mutex is held from the poison check until a failure is recorded, because the kernel
  *     reports a write error only once per open file description.
- * I3. The first flush through a mapping marks its pages dirty again, because a new mapping is not
- *     notified of earlier write errors.
+ * I3. The first flush through a mapping marks the pages that predate it dirty again, because a new
+ *     mapping is not notified of earlier write errors.
  *
  * Model: tests/models/spin/flush.pml. */
 #include "log/flush.h"
@@ -35,6 +35,7 @@
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
+#define WRITE_AHEAD_BYTES (256u << 10)
 /* If more calls than this are active on a handle, is_contended() returns true. The value allows for
  * two putting threads and one waiting consumer. */
 #define UNCONTENDED_CALLS 3
@@ -189,17 +190,33 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
                                  memory_order_relaxed);
 }
 
+/* If a small flush enters a new chunk of the file, marks the rest of the chunk dirty and returns
+ * its end. Otherwise returns `to`. The first write to a preallocated block makes the filesystem
+ * commit its journal, so writing the blocks in groups saves that commit in most flushes. */
+static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t to)
+{
+    const uint64_t chunk =
+        mpq_min64(WRITE_AHEAD_BYTES, segment->bytes / 2) & ~(uint64_t)(MPQ_PAGE - 1);
+    if (chunk == 0 || to <= from || to - from > chunk / 4 || from / chunk == to / chunk)
+        return to;
+    const uint64_t end = mpq_min64((to / chunk + 1) * chunk, segment->bytes);
+    mpq_redirty(segment, (to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), end);
+    return end;
+}
+
 static mpq_status write_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t from,
                                 uint64_t to)
 {
     /* msync needs alignment to the host's page size, which is at most 64 KiB. */
     const uint64_t host_page = 65536;
-    from &= ~(uint64_t)(MPQ_PAGE - 1);
     if (!segment->flushed_before) {
         /* The first flush through a mapping also covers the static headers and roll records. */
         mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
-        mpq_redirty(segment, from, to);
+        mpq_redirty(segment, from & ~(uint64_t)(MPQ_PAGE - 1),
+                    mpq_min64(to, segment->inherited_end));
         from = 0;
+    } else if (segment->is_new_file) {
+        to = write_ahead(segment, from, to);
     }
     uint64_t start = from & ~(host_page - 1);
     if (start >= to)
@@ -327,7 +344,7 @@ static mpq_status flush_locked(struct mpq_queue *queue, struct mpq_error *error)
      * flush. */
     (void)release_leadership(queue);
     mpq_wake_flush_tickets(queue, number, in_order);
-    mpq_wake(queue, &control->items_event, &control->items_waiting);
+    mpq_wake_some(queue, &control->items_event, &control->items_waiting);
     mpq_store(queue->fork->flushed, true);
     (void)mpq_watermark_write(queue, false);
     return MPQ_OK;

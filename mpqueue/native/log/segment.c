@@ -314,6 +314,16 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
     return MPQ_OK;
 }
 
+/* Returns the offset of the tail in a segment, or UINT64_MAX if the tail has passed the segment or
+ * is not known yet. */
+static uint64_t used_bytes(const struct mpq_queue *queue, uint64_t generation)
+{
+    const uint64_t tail = queue->incarnation != 0 ? mpq_tail_position(queue->control) : UINT64_MAX;
+    if (MPQ_POSITION_GEN(tail) != generation)
+        return MPQ_POSITION_GEN(tail) < generation ? 0 : UINT64_MAX;
+    return MPQ_POSITION_OFF(tail);
+}
+
 static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
                            struct mpq_segment **out, struct mpq_error *error)
 {
@@ -345,6 +355,10 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         memset(segment->prefaulted, 0, sizeof segment->prefaulted);
     segment->generation = generation;
     segment->flushed_before = false;
+    segment->inherited_end = mapping_reused ? UINT64_MAX : used_bytes(queue, generation);
+    segment->is_new_file = segment->inherited_end < segment->bytes - MPQ_PAGE &&
+                           io->data_end(io, fd, segment->bytes - MPQ_PAGE) < segment->bytes;
+    segment->prefetched = 0;
     segment->read_ahead = mapping_reused ? segment->bytes : 0;
     segment->epoch = 0;
     atomic_store(&segment->references, 1);

@@ -27,6 +27,7 @@
 #include "log/flush.h"
 #include "log/frame.h"
 #include "log/segment.h"
+#include "producer/body.h"
 #include "producer/dedup.h"
 
 /* How long a clock reading is reused, in CPU ticks (about 10 us). */
@@ -171,6 +172,10 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     uint64_t *word = &segment->prefaulted[chunk / 64];
     const uint64_t bit = 1ULL << chunk % 64;
     if (MPQ_LIKELY((*word & bit) != 0))
+        return;
+    /* After a large body, expect another one, which is not written through the mapping. */
+    if (((const struct mpq_frame *)(void *)(segment->base + claim->offset))->length >=
+        MPQ_LARGE_BODY_BYTES)
         return;
     *word |= bit;
     const uint64_t from = chunk * MPQ_PREFAULT_BYTES;
@@ -525,11 +530,15 @@ MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item
          * may modify the caller's buffer during the copy. */
         const uint64_t seed = mpq_body_seed(mpq_header_seed(queue->hash_seed, generation, offset),
                                             claim->first_seq + i);
-        if (MPQ_LIKELY(item->ext_length == 0)) {
+        if (MPQ_LIKELY(item->ext_length == 0 && item->length < MPQ_LARGE_BODY_BYTES)) {
             frame->body_hash = mpq_xxh64_copy(body, item->body, item->length, seed);
         } else {
-            memcpy(body, item->ext, item->ext_length);
-            if (item->length != 0)
+            if (item->ext_length != 0)
+                memcpy(body, item->ext, item->ext_length);
+            if (item->length >= MPQ_LARGE_BODY_BYTES)
+                mpq_body_store(queue, claim->segment, offset + MPQ_FRAME_HEADER + item->ext_length,
+                               item->body, item->length);
+            else if (item->length != 0)
                 memcpy(body + item->ext_length, item->body, item->length);
             frame->body_hash = mpq_xxh64(body, (size_t)item->ext_length + item->length, seed);
         }

@@ -53,7 +53,7 @@ static void after_publish(struct mpq_queue *queue, struct attempt *attempt)
 {
     struct mpq_control *control = queue->control;
     if (!mpq_visible_is_durable(queue))
-        mpq_wake(queue, &control->items_event, &control->items_waiting);
+        mpq_wake_some(queue, &control->items_event, &control->items_waiting);
     mpq_prefault_ahead(queue, &attempt->claim);
     attempt->ticket = mpq_flush_ticket(queue, attempt->claim.items_after);
     attempt->prepare = attempt->ticket == 0 && attempt->claim.past_half && preparation_due(queue);
@@ -258,6 +258,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
     bool counted_full = claim_kind != MPQ_CLAIM_PUT;
+    bool waited_for_space = false;
     for (;;) {
         status = keyed != NULL ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
                                : attempt_put(queue, items, count, &wait, &attempt, error);
@@ -298,6 +299,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                 atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
             counted_full = true;
             status = wait_for_space(queue, call, error);
+            waited_for_space |= status != MPQ_TIMEOUT;
             if (status == MPQ_TIMEOUT) {
                 if (error != NULL)
                     *error = full;
@@ -313,6 +315,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             break;
         }
     }
+    /* The consumer wakes one producer when it frees space, and each passes the wake-up on. */
+    if (waited_for_space && !mpq_forked(queue))
+        mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
     mpq_exit(queue);
     return status;
 }

@@ -18,7 +18,10 @@ struct mpq_segment {
     /* Set after the first flush through this mapping. That flush marks the pages dirty again, in
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
-    uint64_t read_ahead; /* offset up to which pages were faulted in for reading */
+    bool is_new_file; /* The end of the file had never been written when the file was mapped. */
+    uint64_t inherited_end; /* No frame after this offset existed when the file was opened. */
+    uint64_t prefetched; /* offset up to which the scan has requested pages */
+    uint64_t read_ahead; /* offset at which the scan requests more pages */
     /* The value of queue->map_clock at the last lookup, or 0 if the pages were released since. */
     uint64_t used_at;
     uint64_t epoch; /* cached from the roll record; 0 until it is first needed */

@@ -309,8 +309,10 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     queue->published = false;
     queue->member = NULL;
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
-        if (queue->maps[i] != NULL)
+        if (queue->maps[i] != NULL) {
             queue->maps[i]->flushed_before = false;
+            queue->maps[i]->inherited_end = UINT64_MAX; /* The parent shares the open file. */
+        }
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;
     mpq_status status =
         mpq_file_lock_acquire(queue, MPQ_BYTE_OPEN, call, &open_lock, "the open lock", error);

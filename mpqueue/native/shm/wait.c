@@ -14,12 +14,24 @@
 #include "shm/member.h"
 #include "shm/sigbus.h"
 
-struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag)
+enum { FLAG_WAKE_ALL = 1, FLAG_WAKE_ONE = 2 };
+
+static struct mpq_waiter arm(_Atomic uint32_t *event, _Atomic uint32_t *flag, uint32_t value)
 {
     struct mpq_waiter waiter = {event, flag, atomic_load(event)};
     /* SYNC wait: pairs with the exchange in mpq_wake */
-    atomic_store(flag, 1);
+    atomic_store(flag, value);
     return waiter;
+}
+
+struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag)
+{
+    return arm(event, flag, FLAG_WAKE_ALL);
+}
+
+struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag)
+{
+    return arm(event, flag, FLAG_WAKE_ONE);
 }
 
 static uint64_t sleep_duration(struct mpq_queue *queue, const struct mpq_call *call,
@@ -68,12 +80,20 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
     (void)queue->io->futex_wake(queue->io, event, INT_MAX);
 }
 
-static void wake_one(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag)
+void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag)
 {
-    if (atomic_load(flag) == 0)
+    if (MPQ_LIKELY(atomic_load(flag) == 0))
         return;
     atomic_fetch_add(event, 1); /* The flag stays set for the remaining waiters. */
-    (void)queue->io->futex_wake(queue->io, event, 1);
+    if (queue->io->futex_wake(queue->io, event, 1) <= 0)
+        mpq_wake(queue, event, flag); /* No waiter was asleep, so clear the flag. */
+}
+
+void mpq_wake_some(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag)
+{
+    const uint32_t value = atomic_load(flag);
+    if (MPQ_UNLIKELY(value != 0))
+        (value == FLAG_WAKE_ONE ? mpq_wake_next : mpq_wake)(queue, event, flag);
 }
 
 mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t interval_ns,
@@ -91,8 +111,8 @@ void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_or
 {
     struct mpq_control *control = queue->control;
     const unsigned served = number & 1, next = served ^ 1;
-    (in_order ? wake_one : mpq_wake)(queue, &control->flush_event[next],
-                                     &control->flush_waiting[next]);
+    (in_order ? mpq_wake_next : mpq_wake)(queue, &control->flush_event[next],
+                                          &control->flush_waiting[next]);
     mpq_wake(queue, &control->flush_event[served], &control->flush_waiting[served]);
 }
 

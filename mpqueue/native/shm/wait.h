@@ -23,6 +23,9 @@ struct mpq_waiter {
  * cleanup is needed if the caller decides not to sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
+/* Like mpq_wait_arm, but lets mpq_wake_some wake a single waiter. */
+struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
+
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Normally returns
  * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED and leaves *error unchanged. If a signal handler forks and
  * the child cannot join the queue, the child gets the status of the failed join, with *error filled
@@ -33,6 +36,13 @@ mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *wait
 
 /* Wakes all waiters. Call this after changing the state that they wait for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
+
+/* Wakes only the waiter that has slept the longest. That waiter must call this function in turn if
+ * the others may be able to proceed too. */
+void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
+
+/* Acts as mpq_wake_next if the latest waiter used mpq_wait_arm_shared, and else as mpq_wake. */
+void mpq_wake_some(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Like mpq_wait_sleep, but without an event that can end the sleep early. */
 mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint64_t interval_ns,

@@ -1,0 +1,45 @@
+/* body.c - Write a large body with a system call instead of through the mapping.
+ *
+ * A store to a page of a new segment causes a page fault, and so does the first store after each
+ * flush. One pwrite() replaces hundreds of these faults. It writes to the same page cache as the
+ * mapping, so flushing and recovery are the same for both.
+ *
+ * The kernel caches a large write in large folios, which are groups of pages that are written to
+ * disk together. If the file were reused for small items, every flush would write a whole folio.
+ *
+ * I1. pwrite() is used only on the file that is mapped, and never extends that file. In any other
+ *     case, and after an error, the body is written through the mapping.
+ * I2. control->large_body_generation covers every file that pwrite() was used on, so that
+ *     reclamation can avoid reusing it. */
+#include "producer/body.h"
+
+#include <fcntl.h>
+#include <string.h>
+
+#include "base/names.h"
+#include "log/segment.h"
+
+static bool write_to_file(struct mpq_queue *queue, const struct mpq_segment *segment,
+                          uint64_t offset, const void *body, size_t length)
+{
+    mpq_io *io = queue->io;
+    char name[MPQ_NAME_MAX];
+    mpq_segment_name(segment->generation, name);
+    const int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
+    if (fd < 0)
+        return false;
+    struct stat now;
+    const bool written = io->fstat(io, fd, &now) == 0 && now.st_ino == segment->inode &&
+                         now.st_dev == segment->device && (uint64_t)now.st_size >= segment->bytes &&
+                         mpq_io_write(io, fd, body, length, offset) == 0;
+    io->close(io, fd);
+    return written;
+}
+
+void mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                    const void *body, size_t length)
+{
+    mpq_atomic_max(&queue->control->large_body_generation, segment->generation);
+    if (!write_to_file(queue, segment, offset, body, length))
+        memcpy(segment->base + offset, body, length);
+}

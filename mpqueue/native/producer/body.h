@@ -1,0 +1,16 @@
+/* body.h - Write a large body with a system call instead of through the mapping. */
+#ifndef MPQ_PRODUCER_BODY_H
+#define MPQ_PRODUCER_BODY_H
+
+#include "include/mpq.h"
+#include "shm/handle.h"
+
+/* From this size on, the system calls cost less than the page faults that they avoid. */
+#define MPQ_LARGE_BODY_BYTES (64u << 10)
+
+/* Stores `length` bytes at `offset` in a segment. The caller has claimed that range, has armed a
+ * SIGBUS guard and does not hold the header lock. */
+void mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                    const void *body, size_t length);
+
+#endif
