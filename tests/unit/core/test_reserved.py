@@ -293,6 +293,10 @@ def test_exception_nacks_the_remaining_items_and_records_the_failure(open_queue:
             batch.ack(0)
             raise RuntimeError("no room")
         assert q.stats().items_nacked == 2
+        for _ in range(2):  # Either item may have caused the failure, so each is retried alone.
+            with pytest.raises(RuntimeError), c.reserve_buffer(3) as batch:
+                assert len(batch) == 1
+                raise RuntimeError("no room")
         assert c.reserve(0) is None
         letters = [(letter.body, letter.last_failure) for letter in q.dead.letters()]
         assert letters == [(b"b", "RuntimeError: no room"), (b"c", "RuntimeError: no room")]
