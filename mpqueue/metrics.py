@@ -208,7 +208,7 @@ FAMILIES: tuple[Family, ...] = (
     Family(
         "forward_sink_lost",
         "counter",
-        "Upper bound on the confirmed items that the broker lost and that could not be resent.",
+        "Confirmed items that the broker lost and that could not be resent.",
     ),
 )
 """All metric families, in output order. The ``forward_*`` families have samples only for queues

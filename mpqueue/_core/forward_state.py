@@ -1,17 +1,17 @@
-"""The `forward` file, which stores the offset of the last record that the sink confirmed.
+"""The `forward` file, which stores the forwarder's progress and its ledger of sent records.
 
-If a sink later reports an older offset, it has lost records, for example through a failover or a
-restored snapshot. The queue's acks cannot serve this purpose, because they also cover items that
-were skipped, dead-lettered or consumed by another program. The file is in the queue directory so
-that it is always copied together with the queue.
+The queue's acks cannot serve this purpose, because they also cover items that were dead-lettered or
+consumed by another program. The file is in the queue directory so that it is always copied together
+with the queue. Its first sector contains a `State`. A journal of ledger changes follows.
 
 Invariants:
-    I1. The file is written after the sink confirms records and before their items are acked.
-    I2. The file is one sector that is overwritten in place, so it survives a process crash. It is
-        synced every SYNC_S seconds while it changes, and when the forwarder stops.
-    I3. A record's offset is saved as `State.offered` before the record is sent, so no sink has a
-        higher offset in the current epoch. That write is not synced, because only a power failure
-        can lose it, and the queue then starts a new epoch.
+    I1. A record is saved in the ledger before it is sent. Its confirmation is saved before its item
+        is acked.
+    I2. Writing the first sector commits the journal entries before `State.size`, so a process crash
+        leaves the state and the ledger consistent.
+    I3. `State.offered` is durable before any record up to it is sent. Other changes are synced
+        every SYNC_S seconds. A power cut can therefore lose only the details of a known range.
+    I4. `StateFile.incomplete` is true whenever such details may have been lost.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 A crash before then can make the next forwarder refuse the sink, but cannot make it skip an item.
@@ -21,17 +21,26 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import re
 import time
+from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpqueue import _native
 from mpqueue._core.queue import Queue
+from mpqueue._model.ledger import Change, Ledger, Span, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import descriptors, sector_record
 
 NAME = "forward"
 SYNC_S = 1.0
+MAX_SPANS = 1 << 16
+"""The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
+
+_REWRITE_BYTES = 1 << 16  # The journal may grow by this much plus its own size between rewrites.
+_UNSAVED = -1
 
 
 class State(NamedTuple):
@@ -43,16 +52,20 @@ class State(NamedTuple):
         name: The name of the queue in the sink.
         epoch: The epoch of the last confirmed record.
         seq: The sequence number of the last confirmed record, or 0 if there is none.
-        since: The sink is expected to have the records above this sequence number. Earlier records
-            went elsewhere or were counted as lost.
+        since: The records up to this sequence number went to another destination.
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
-        offered_epoch: The epoch of the last record sent to any sink, whether confirmed or not.
-        offered_seq: The sequence number of that record.
-        offered_time: The latest `enqueued_at` of any record sent.
+        offered_epoch: The epoch of the last item that may have been sent.
+        offered_seq: The sequence number of that item.
+        offered_time: No item that was put after this time has been sent.
         receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
         rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
             The acks of all earlier items that the sink accepted are durable.
+        unreported: The part of `lost` that no forwarder has reported on exit yet.
+        origin: The first epoch of the queue that wrote the file. It is higher in a restored backup.
+        running: The epoch in which the ledger may have unsynced changes, 0 if it has none, or -1 if
+            the journal lacks some changes.
+        size: The length of the journal in bytes.
     """
 
     queue: str
@@ -68,10 +81,14 @@ class State(NamedTuple):
     offered_time: float = 0.0
     receipt: int = 0
     rejected: int = 0
+    unreported: int = 0
+    origin: int = 0
+    running: int = _UNSAVED
+    size: int = 0
 
     @property
     def offered(self) -> Offset:
-        """The highest offset that was ever sent from this directory."""
+        """The highest offset that may have been sent without being recorded in the ledger."""
         return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
 
     @property
@@ -105,16 +122,43 @@ def read(directory: str | os.PathLike[str], queue: str) -> State | None:
 
 
 class StateFile:
-    """The open `forward` file. The consumer role ensures that it has only one writer."""
+    """The open `forward` file. The consumer role ensures that it has only one writer.
+
+    Attributes:
+        state: The current state. Changes take effect on disk at the next `save()`.
+        ledger: The current ledger. Change its contents only through `apply()`.
+        incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
+    """
 
     def __init__(self, queue: Queue[Any]) -> None:
         """Open the file, creating it if necessary."""
-        self.state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
+        state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
+        self._directory = Path(queue.path)
         self._paths = os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
+        self.ledger = Ledger(position_of(state.offset))
+        self._size = self._replay(state.size)
+        intact = self._size == state.size and state.running in (0, queue.stats().epoch)
+        self.incomplete = not intact
+        self.state = state if intact else state._replace(running=0)
+        self._saved: State | None = None
+        self._pending: list[bytes] = []
+        self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
+        self._behind = False  # The disk had no space for a change.
         self._synced = time.monotonic()
         self._changed = False
-        self._unsaved = False
+        self._name_synced = False
+
+    def _replay(self, size: int) -> int:
+        """Apply the journal up to its first invalid entry, and return the valid length."""
+        done = 0
+        for line in os.pread(self._fileno(), size, sector_record.SIZE).splitlines(keepends=True):
+            if line != _line(line[17:-1]):
+                break
+            after, until, spans = json.loads(line[17:])
+            self.ledger.apply(Change(after, until, [Span(*span) for span in spans]))
+            done += len(line)
+        return done
 
     def _fileno(self) -> int:
         # Reopen the file if other code closed its descriptor, as a daemonizing process does.
@@ -122,31 +166,104 @@ class StateFile:
             self._file = descriptors.open_like(*self._paths)
         return self._file.fileno()
 
+    def apply(self, change: Change) -> None:
+        """Change the ledger. The next `save()` commits the change together with the state."""
+        self._pending.append(_entry(change))
+        self.ledger.apply(change)
+
     def save(self, state: State) -> None:
-        """Write `state`, and sync it if the last sync was at least SYNC_S seconds ago."""
+        """Write `state` and the ledger, and sync them if the last sync is SYNC_S seconds old."""
+        entries = b"".join(self._pending)
+        if entries and not self._behind:
+            if self._write(entries, sector_record.SIZE + self._size):
+                self._size += len(entries)
+            else:
+                self._behind = True
+        self.state = state
+        self._commit(state._replace(size=self._size))
+        self._pending.clear()
+        due = time.monotonic() - self._synced >= SYNC_S
+        if self._size > self._rewrite_at or (self._behind and due):
+            self._rewrite()
+        if due:
+            self.sync()
+
+    def _commit(self, state: State) -> None:
+        stored = state._replace(running=_UNSAVED) if self._behind else state
+        self._behind |= not self._write(sector_record.pack(stored._asdict()), 0)
+        self._saved = state
+
+    def _write(self, data: bytes, offset: int) -> bool:
+        """Write to the file, and return False if the disk is full."""
+        self._changed = True
         try:
-            os.pwrite(self._fileno(), sector_record.pack(state._asdict()), 0)
-            self._unsaved = False
+            return os.pwrite(self._fileno(), data, offset) == len(data)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise OSError(error.errno, error.strerror, self._paths[0]) from None
-            self._unsaved = True
-        self.state = state
-        self._changed = True
-        if time.monotonic() - self._synced >= SYNC_S:
-            self.sync()
+            return False
+
+    def _rewrite(self) -> None:
+        """Replace the file with one whose journal has a single entry. A failure is ignored."""
+        self.ledger.summarize(MAX_SPANS)
+        journal = _snapshot(self.ledger)
+        state = self.state._replace(size=len(journal))
+        data = sector_record.pack(state._asdict()) + journal
+        temporary = self._directory / f"making-{os.urandom(8).hex()}"
+        self._rewrite_at = _REWRITE_BYTES + 2 * self._size
+        try:
+            with contextlib.closing(descriptors.open_like(str(temporary), self._paths[1])) as file:
+                if os.pwrite(file.fileno(), data, 0) != len(data):
+                    return
+                os.fdatasync(file.fileno())
+            self._saved = None  # If this call is interrupted, close() must not write to the file.
+            temporary.rename(self._paths[0])
+        except OSError:
+            return
+        finally:
+            with contextlib.suppress(OSError):
+                temporary.unlink()
+        self._file.close()
+        self._file = descriptors.open_like(*self._paths)
+        self._size, self._behind, self._name_synced = len(journal), False, False
+        self._saved, self._rewrite_at = state, _REWRITE_BYTES + 2 * len(journal)
+        self.sync()
 
     def sync(self) -> None:
         """Make the saved state durable."""
         if self._changed:
             os.fdatasync(self._fileno())
             self._changed = False
+        if not self._name_synced:
+            with descriptors.directory(self._directory) as directory:
+                os.fsync(directory)
+            self._name_synced = True
         self._synced = time.monotonic()
 
-    def close(self) -> None:
-        """Sync the file, ignoring errors, and close it."""
+    def close(self, *, reported: bool = False) -> None:
+        """Sync the file, ignoring errors, and close it. Changes that were not saved are dropped.
+
+        Args:
+            reported: Whether the caller reports the losses in `state.unreported`.
+        """
         with contextlib.suppress(OSError):
-            if self._unsaved:
-                self.save(self.state)
-            self.sync()
+            if self._behind and not self._pending:
+                self._rewrite()
+            if self._saved is not None:
+                unreported = 0 if reported else self._saved.unreported
+                self._commit(self._saved._replace(running=0, unreported=unreported))
+                self.sync()
         self._file.close()
+
+
+def _line(text: bytes) -> bytes:
+    return b"%016x %b\n" % (_native.xxh64(text), text)
+
+
+def _entry(change: Change) -> bytes:
+    spans = b",".join(b"[%d,%d,%d,%d]" % span for span in change.spans)
+    return _line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
+
+
+def _snapshot(ledger: Ledger) -> bytes:
+    return _entry(Change(0, ledger.end, ledger.spans))

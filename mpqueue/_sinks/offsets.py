@@ -6,6 +6,8 @@ I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed i
     out of order, so it moves them to the tail of the queue, where they get new offsets.
 I3  A rejected item stays in the queue until there is space for its dead letter, and later items
     overtake it. `Sequencer.in_order` never returns it, because it would be acked as already sent.
+I4  Any other item that was overtaken without being sent is moved to the tail too. An item can be in
+    that state after a power cut has undone its ack.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from mpqueue.exceptions import Full, NoSpace
 from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import read_rolls
 
-_EXTENSION = attrgetter("_extension")
+_EXTENSION, _SEQ = attrgetter("_extension"), attrgetter("seq")
 _FULL_RETRY_S = 1.0
 _NO_OFFSET: Offset = (0, 0)
 
@@ -52,23 +54,6 @@ class Offsets:
         """Return whether the item was put into this queue and has never been moved."""
         return item.id.startswith(self._uuid) and item.id.endswith(f":{item.seq}")
 
-    def epochs(self) -> list[int]:
-        """Return every epoch since the last reclaimed segment, in ascending order."""
-        epochs: set[int] = set()
-        for roll in read_rolls(Path(self._queue.path)):
-            # Segments of any epoch may be missing after a detached segment.
-            epochs = set() if roll.detached else epochs | {roll.epoch}
-        return sorted(epochs)
-
-    def first_own(self) -> int:
-        """Return the first sequence number assigned since this queue was last copied.
-
-        The result is higher if the segment with that number has been reclaimed.
-        """
-        self._refresh()
-        own = (seq for seq, epoch in self._starts if epoch >= self.first_epoch)
-        return min(own, default=self._until)
-
     def _epoch_at(self, seq: int) -> int:
         if seq >= self._until:
             self._refresh()
@@ -87,13 +72,21 @@ class Sequencer:
     """Pass a consumer's items to a sink in ascending offset order."""
 
     def __init__(
-        self, consumer: Consumer[Any], offsets: Offsets, warn: Callable[[str], object]
+        self,
+        consumer: Consumer[Any],
+        offsets: Offsets,
+        warn: Callable[[str], object],
+        was_sent: Callable[[Offset], bool] = lambda offset: True,
     ) -> None:
-        """Take over a consumer that has not reserved any item yet."""
+        """Take over a consumer that has not reserved any item yet.
+
+        `was_sent` is asked about each item that is not above the sink offset and not delayed.
+        """
         consumer._keep_order()
         self._consumer = consumer
         self._offsets = offsets
         self._warn = warn
+        self._was_sent = was_sent
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
         self._progress = True  # Whether an item was passed on or moved since await_postponed().
@@ -110,7 +103,8 @@ class Sequencer:
         """Return the reserved items that can be sent now, and return the others to the queue."""
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
-        if any(map(_EXTENSION, items)) and any(map(_is_delayed, items)):
+        behind = bool(items) and min(map(_SEQ, items)) <= self._last[1]
+        if behind or (any(map(_EXTENSION, items)) and any(map(_is_delayed, items))):
             items = [item for item in items if self._admit(item)]
         elif items:
             self._last = max(self._last, self._offsets.of(items[-1]))
@@ -119,9 +113,9 @@ class Sequencer:
 
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
-        if _is_delayed(item):
-            # Move the item even if no later item has overtaken it. After a crash, the sink's offset
-            # would not show whether it was sent or overtaken, so it would have to be sent again.
+        if _is_delayed(item) or (offset <= self._last and not self._was_sent(offset)):
+            # Move a delayed item even if no later item has overtaken it. After a crash, the sink's
+            # offset would not show whether it was sent or overtaken.
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:

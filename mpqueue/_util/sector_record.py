@@ -16,7 +16,7 @@ SIZE = 512
 
 def pack(values: Mapping[str, object]) -> bytes:
     """Encode `values` as one line of SIZE bytes. Raise ValueError if they do not fit."""
-    text = json.dumps(values).encode().ljust(SIZE - 17)
+    text = json.dumps(values, separators=(",", ":")).encode().ljust(SIZE - 17)
     if len(text) != SIZE - 17:
         raise ValueError(f"the record has {len(text)} bytes, but the limit is {SIZE - 17}")
     return text + b"%016x\n" % _native.xxh64(text)

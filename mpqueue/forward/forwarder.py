@@ -1,43 +1,39 @@
 """The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
-I1  An item is acked only after the sink has confirmed it or reported an offset that covers it.
+Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost`.
+`mpqueue._model.ledger` explains how the forwarder maintains this when either side crashes.
+
+I1  An item is acked only after the ledger shows that it was sent and that the sink has stored it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
     connection reads the sink's offset again.
-I3  Records are sent in offset order without gaps, so the sink's last record implies all earlier
-    ones. A delayed item gets its offset when it becomes due.
-
-If the process crashes between a confirmation and the ack, the redelivered items are at or below the
-sink's offset and are acked without being sent.
+I3  Records are sent in offset order, so the sink's last record implies all earlier ones that were
+    sent. A delayed item gets its offset when it becomes due.
 """
 
 from __future__ import annotations
 
 import math
 import re
-import socket
 import time
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
-from operator import attrgetter, itemgetter
 from typing import Any
 
-from mpqueue import _native
 from mpqueue._core.consumer import Item
-from mpqueue._core.forward_state import State, StateFile, name_of
+from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
+from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
-from mpqueue._util import descriptors, log
+from mpqueue._util import log
 from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
-from mpqueue.forward import reconcile
 from mpqueue.forward.feed import Batch, Feed
-from mpqueue.forward.record import Record, Records, Source
-from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
+from mpqueue.forward.reconcile import Reconciler
+from mpqueue.forward.record import Record, Records
+from mpqueue.forward.sink import RecordRefused, Sink, SinkUnavailable
 
-_NO_OFFSET: Offset = (0, 0)
 _IDLE_CHECK_S = 5.0
 """Seconds between checks that an idle sink still has its last record. Lost records can be resent
 only while the queue's `retain` option keeps them, so a loss must be detected soon."""
@@ -81,7 +77,8 @@ class Forwarder:
     resent: int = 0
     """The number of records that were sent again because the sink had lost them."""
     lost: int = 0
-    """An upper bound on the number of records that the sink lost and that could not be resent."""
+    """The number of records that the sink lost and that could not be resent. It includes losses
+    that a previous forwarder found but could not report because it was killed."""
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
@@ -126,12 +123,6 @@ class Forwarder:
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
-        # The offset of the last item that the sink has. If this queue is a restored backup, the
-        # original queue may have sent that item.
-        self._last: Offset = _NO_OFFSET
-        self._sink_offset: Offset | None = None  # The expected result of last_offset().
-        self._receipt = 0  # The sink's receipt for `_last`.
-        self._renamed = False
 
     def run(
         self,
@@ -160,19 +151,29 @@ class Forwarder:
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
-            sequencer = Sequencer(consumer, self._offsets, self._warn)
+            file = StateFile(self._queue)
+            ledger = file.ledger
+            sequencer = Sequencer(
+                consumer, self._offsets, self._warn, lambda at: ledger.was_sent(position_of(at))
+            )
+            sequencer.rejected_up_to = file.state.rejected
             feed = Feed(consumer, sequencer, self._records, self._batch, self._batch_bytes)
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
-            confirmed = StateFile(self._queue)
-            sequencer.rejected_up_to = confirmed.state.rejected
             dead_before = self._queue.stats().dead_items - self.dead
+            lost_before = self.lost
             try:
+                if file.state.unreported:
+                    self._warn(
+                        f"{self._sink.name}: the previous forwarder was killed after it found that "
+                        f"the sink had lost {count(file.state.unreported, 'record')}"
+                    )
+                reconciler = self._reconciler(file)
                 while True:
                     try:
-                        self._connect(confirmed)
-                        sequencer.resume_after(self._last)
-                        self._pump(feed, confirmed, once, heartbeat, interval)
+                        self._connect(reconciler, file, lost_before)
+                        sequencer.resume_after(offset_of(ledger.sink))
+                        self._pump(feed, reconciler, once, heartbeat, interval)
                         return
                     except SinkUnavailable as error:
                         feed.release()
@@ -181,7 +182,8 @@ class Forwarder:
                         heartbeat()
             finally:
                 self._sink.close()
-                confirmed.close()
+                self.lost = lost_before + file.state.unreported
+                file.close(reported=True)
                 feed.release()
                 # Take the count from the queue, to include the items that the queue itself
                 # dead-lettered for exceeding max_attempts.
@@ -202,14 +204,20 @@ class Forwarder:
             SinkRefused: The sink is misconfigured or does not match this queue.
         """
         with self._queue.consumer(wait=self._wait), closing(self._sink):
-            with closing(StateFile(self._queue)) as confirmed:
-                state = confirmed.state
-            return self._handshake(state)[1]
+            with closing(StateFile(self._queue)) as file:
+                reconciler = self._reconciler(file)
+            return reconciler.probe()[2]
+
+    def _reconciler(self, file: StateFile) -> Reconciler:
+        queue, sink, warn = self._queue, self._sink, self._warn
+        return Reconciler(
+            queue, self._offsets, sink, file, name=self._name, strict=self._strict, warn=warn
+        )
 
     def _pump(
         self,
         feed: Feed,
-        confirmed: StateFile,
+        reconciler: Reconciler,
         once: bool,
         heartbeat: Callable[[], object],
         interval: float,
@@ -227,7 +235,7 @@ class Forwarder:
                 self._warn(str(error))
                 continue
             if batch is not None:
-                self._deliver(feed, confirmed, batch)
+                self._deliver(feed, reconciler, batch)
                 continue
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
             if self._queue.stats().poisoned:
@@ -236,7 +244,7 @@ class Forwarder:
                 return
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
-                if self._sink.last_offset() != self._sink_offset:
+                if position_of(self._sink.last_offset()) != reconciler.ledger.sink:
                     raise SinkUnavailable("the sink's last record is not the one that it confirmed")
                 self._note_success()
 
@@ -264,203 +272,72 @@ class Forwarder:
 
     # ---- Sending a batch
 
-    def _deliver(self, feed: Feed, confirmed: StateFile, batch: Batch) -> None:
+    def _deliver(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
         consumer, (items, records) = feed.consumer, batch
-        done = bisect_right(records, self._last, key=itemgetter(0))
-        if done:
-            reconcile.check_skipped(self._queue, records[:done], confirmed.state)
+        if done := reconciler.count_stored(records):
             self.skipped += done
-            known = bisect_right(records, confirmed.state.offset or _NO_OFFSET, key=itemgetter(0))
-            if known < done:
-                self._confirm(confirmed, records[known:done])
             consumer.ack_up_to(items[done - 1].seq + 1)
-        if done < len(items):
-            self._record_intent(confirmed, records)
-        try:
-            while done < len(items):
-                accepted = self._write(records[done:] if done else records)
-                if accepted:
-                    self._confirm(confirmed, records[done : done + accepted])
-                    self.sent += accepted
-                    done += accepted
-                    consumer.ack_up_to(items[done - 1].seq + 1)
-                else:
-                    self._reject(feed, confirmed, items[done])
-                    done += 1
-        except SinkUnavailable:
-            self._writes_failing = True
-            raise
+        while done < len(items):
+            if accepted := self._write(reconciler, records[done:] if done else records):
+                self.sent += accepted
+                done += accepted
+                consumer.ack_up_to(items[done - 1].seq + 1)
+            else:
+                reconciler.withdraw(records[done].offset)
+                self._reject(feed, reconciler, items[done])
+                done += 1
 
-    def _reject(self, feed: Feed, confirmed: StateFile, item: Item[Any]) -> None:
+    def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if feed.sequencer.reject(item, self._refusal):
             self.dead += 1
-            return
-        # Later items will overtake this one. Record that, so that the next run does not conclude
-        # from the sink offset that this item was sent.
-        feed.consumer.checkpoint()
-        confirmed.save(confirmed.state._replace(rejected=max(confirmed.state.rejected, item.seq)))
-        confirmed.sync()
+        else:
+            feed.consumer.checkpoint()
+            reconciler.note_rejected(item.seq)
 
-    def _write(self, records: Sequence[Record]) -> int:
+    def _write(self, reconciler: Reconciler, records: Sequence[Record]) -> int:
         """Write records to the sink, and return the number that it accepted.
 
         The result is 0 if the sink rejected the first record permanently.
         """
+        reconciler.offer(records)
         try:
             accepted = self._sink.write(records)
+            if accepted < 1:
+                raise SinkUnavailable("the sink accepted no records")
         except RecordRefused as error:
             self._refusal = str(error)
             self._warn(f"{self._sink.name}: record {records[0].offset[1]}: {error}")
             return 0
-        if accepted < 1:
-            raise SinkUnavailable("the sink accepted no records")
-        self._last = self._sink_offset = records[accepted - 1].offset
-        self._receipt = getattr(self._sink, "receipt", 0)
+        except SinkUnavailable:
+            self._writes_failing = True
+            raise
+        reconciler.confirm(records[accepted - 1].offset)
         self._note_success()
         return accepted
 
-    def _record_intent(self, confirmed: StateFile, records: Sequence[Record]) -> None:
-        state = confirmed.state
-        epoch, seq = max(state.offered, records[-1].offset)
-        latest = max(state.offered_time, *map(attrgetter("enqueued_at"), records))
-        confirmed.save(state._replace(offered_epoch=epoch, offered_seq=seq, offered_time=latest))
-
-    def _confirm(self, confirmed: StateFile, records: Sequence[Record]) -> None:
-        state = confirmed.state
-        epoch, seq = records[-1].offset
-        since = state.since if state.seq else records[0].offset[1] - 1
-        sent = state.sent + len(records)
-        confirmed.save(
-            state._replace(epoch=epoch, seq=seq, since=since, sent=sent, receipt=self._receipt)
-        )
-
     # ---- Connecting
 
-    def _connect(self, confirmed: StateFile) -> None:
-        state, last = self._handshake(confirmed.state)
-        if state.offset is not None:
-            # If the sink has lost the confirmed record, save a receipt of -1 now. Later writes by
-            # other clients could make the loss undetectable.
-            state = state._replace(receipt=self._receipt if last and last >= state.offset else -1)
-        if state != confirmed.state:  # Saved after connecting, so a wrong URL changes nothing.
-            confirmed.save(state)
-            confirmed.sync()
-        expected = state.offset
-        self._last = last or _NO_OFFSET
+    def _connect(self, reconciler: Reconciler, file: StateFile, lost_before: int) -> None:
+        """Connect, and then resend or count every confirmed record that the sink has lost."""
+        reconciler.connect()
         self._reached = True
         if not self._writes_failing:
             self._note_success()
-        if expected is not None and self._last < expected:
-            self._resend_lost(confirmed, expected)
-
-    def _handshake(self, before: State) -> tuple[State, Offset | None]:
-        """Open the sink, and return its forwarding state and its sink offset."""
-        address_hash = f"{_native.xxh64(self._sink.name.encode()):016x}"
-        name = self._name or before.name or name_of(self._queue.path)
-        self._renamed = before.name not in ("", name)
-        same = before._replace(sink=address_hash, name=name)
-        if same == before:
-            return same, self._open(same)
-        reset = same._replace(epoch=0, seq=0, since=0, receipt=0)
-        if self._renamed or before.offset is None:
-            return reset, self._open(reset)
-        # A sink at a new address is treated as a replica if it has records from this queue.
-        if self._strict or self._find(reset) is not None:
-            self._sink.close()
-            return same, self._open(same)
-        self._warn(
-            f"{self._sink.name}: no records from this queue were found, so this is treated as a "
-            f"new sink; items up to {before.seq} went to the previous sink and are not resent "
-            "without --strict"
-        )
-        return reset, None
-
-    def _open(self, state: State) -> Offset | None:
-        last = self._find(state)
-        if last is not None:
-            reconcile.check_offset(self._queue, self._offsets, last, state)
-        return last
-
-    def _find(self, state: State) -> Offset | None:
-        last, self._receipt = self._query(self._queue.uuid, state)
-        # In a restored backup, ask the sink what the original queue sent if the sink has nothing
-        # from this copy. A sink that stores no offset returns the saved offset instead of None, so
-        # an offset that predates the copy counts as nothing too.
-        inherited = last is None or (last == state.offset and last[0] < self._offsets.first_epoch)
-        if inherited and self._offsets.ancestors:
-            original, receipt = self._last_of_original(state)
-            self._sink.close()
-            last, self._receipt = self._query(self._queue.uuid, state)
-            if original > (last or _NO_OFFSET):
-                last, self._receipt = original, receipt
-        return last
-
-    def _query(self, uuid: str, state: State) -> tuple[Offset | None, int]:
-        """Open the sink for the queue with this UUID, and return its sink offset and receipt."""
-        host, origin = socket.gethostname(), self._queue._files_uuid
-        source = Source(uuid, state.name, host, state.offset, origin, state.receipt, self._renamed)
-        if self._queue._encode is not None:
-            source = source._replace(decrypted_from=self._queue.options.codec)
-        descriptors.reserve_standard_streams()
-        self._sink.open(source)
-        self._sink_offset = self._sink.last_offset()
-        return self._sink_offset, getattr(self._sink, "receipt", 0)
-
-    def _last_of_original(self, state: State) -> tuple[Offset, int]:
-        """Find how much of a restored backup the original queue has already forwarded.
-
-        Return the sink offset and receipt of the last such item.
-        """
-        for uuid, epoch in reversed(self._offsets.ancestors):
-            self._sink.close()
-            last, receipt = self._query(uuid, state)
-            if last is not None:  # Exclude items that were put after the backup was taken.
-                return min(last, (epoch, self._offsets.first_own() - 1)), receipt
-        return _NO_OFFSET, 0
-
-    def _resend_lost(self, confirmed: StateFile, expected: Offset) -> None:
-        """Resend the confirmed records that the sink has lost, if the queue still has them."""
-        state = confirmed.state
-        from_seq = max(self._last[1], state.since)
-        after = max(self._last, (0, from_seq))
-        available = sum(1 for _ in reconcile.retained(self._queue, after, expected))
-        gone = min(reconcile.oldest_kept(self._queue) - 1, expected[1])
-        lost = max(0, gone - from_seq)
-        lost += reconcile.missing(self._queue, max(gone, from_seq), expected[1])
-        self._report_loss(confirmed, lost, gone if gone > from_seq else state.since)
-        before = self.resent
-        records = reconcile.retained(self._queue, after, expected)
-        for batch in _batches(records, self._batch, self._batch_bytes):
-            self._resend(batch)
-            available -= len(batch)
-        # Any records still counted in `available` are lost, because producers reused their segments
-        # during the resend.
-        self._report_loss(confirmed, available, confirmed.state.since)
-        if self.resent > before:
-            text = count(self.resent - before, "record", "were")
-            self._warn(f"{self._sink.name}: {text} lost by the sink and sent again")
-        epoch, seq = self._last
-        confirmed.save(confirmed.state._replace(epoch=epoch, seq=seq, receipt=self._receipt))
-
-    def _report_loss(self, confirmed: StateFile, lost: int, since: int) -> None:
-        if lost <= 0:
-            return
-        text = (
-            f"{self._sink.name}: the sink lost at most {count(lost, 'record')} that the queue no "
-            "longer has; increase the queue's retain option to keep acked items for resending"
-        )
-        if self._strict:
-            raise SinkLost(text)
-        self._warn(text)
-        self.lost += lost
-        confirmed.save(confirmed.state._replace(since=since, lost=confirmed.state.lost + lost))
-        confirmed.sync()
-
-    def _resend(self, batch: Sequence[Record]) -> None:
-        while batch:
-            accepted = self._write(batch)
-            self.resent += accepted
-            batch = batch[max(1, accepted) :]
+        resent, unreported = self.resent, file.state.unreported
+        try:
+            for batch in _batches(reconciler.missing_records(), self._batch, self._batch_bytes):
+                while batch:
+                    accepted = self._write(reconciler, batch)
+                    self.resent += accepted
+                    batch = batch[max(1, accepted) :]  # A rejected record is counted as lost.
+            reconciler.write_off()
+        finally:
+            self.lost = lost_before + file.state.unreported
+            if file.state.unreported > unreported:
+                reconciler.report_loss(file.state.unreported - unreported)
+            if self.resent > resent:
+                text = count(self.resent - resent, "record", "were")
+                self._warn(f"{self._sink.name}: {text} lost by the sink and sent again")
 
 
 def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:

@@ -2,7 +2,8 @@
 
 A sink stores the offset of its last record. After any error the forwarder reads that offset and
 resumes after it, which makes delivery exactly once. A sink must therefore never retry a write by
-itself. A failed write may store the first records of the batch, but must not skip any.
+itself. A failed write may store the first records of the batch, but must not skip any. A write
+must fail if the sink's offset is no longer the one that it last reported.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--strict",
         action="store_true",
-        help="exit with status 5 if the sink has lost items that cannot be resent",
+        help="stop instead of continuing if the sink has lost items that cannot be resent",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
@@ -147,7 +147,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
                 f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
                 f"{forwarder.lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
             )
-    if forwarder.loss_events:
+    if forwarder.loss_events or forwarder.lost:
         return exit_codes.CORRUPT
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
 

@@ -404,7 +404,7 @@ CREATE FUNCTION use_quota() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     END IF;
     RETURN NEW;
 END $$;;
-CREATE TRIGGER use_quota BEFORE INSERT ON mpq_message FOR EACH ROW EXECUTE FUNCTION use_quota()
+CREATE TRIGGER use_quota AFTER INSERT ON mpq_message FOR EACH ROW EXECUTE FUNCTION use_quota()
 """
 """The sink's message table with an extra insertion-order column, and the disk-full trigger."""
 

@@ -237,13 +237,13 @@ class PerQueueSink(MemorySink):
         self.records = self.streams.setdefault(source.uuid, [])
 
 
-def test_restored_backup_resumes_from_the_offset_of_the_original(
+def test_restored_backup_sends_every_item_that_it_does_not_know_to_be_confirmed(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
     """The backup is forwarded as a separate queue under the original's name.
 
-    Items that the original sent are skipped. The other items from the original carry their original
-    ID in a header.
+    The original's sink offset does not show which items it sent. Items from the original carry
+    their original ID in a header.
     """
     q, sink = open_queue(), PerQueueSink()
     q.put(b"1")
@@ -251,7 +251,7 @@ def test_restored_backup_resumes_from_the_offset_of_the_original(
     q.put_many([b"2", b"3"])
     mpqueue.backup(q.path, tmp_path / "monday")
     with q.consumer() as consumer:
-        name = consumer.peek_many(2)[1].id
+        names = [item.id for item in consumer.peek_many(2)]
 
     def stop() -> None:
         if len(sink.records) == 2:
@@ -263,9 +263,10 @@ def test_restored_backup_resumes_from_the_offset_of_the_original(
         assert restored.uuid != q.uuid
         restored.put(b"4")
         found = run(restored, sink)
-        assert (found.sent, found.skipped) == (2, 1)
+        assert (found.sent, found.skipped, found.resent) == (3, 0, 0)
         assert [record[1:3] for record in sink.streams[restored.uuid]] == [
-            (b"3", {"once-id": name}),
+            (b"2", {"once-id": names[0]}),
+            (b"3", {"once-id": names[1]}),
             (b"4", {}),
         ]
         restored.put(b"5")
@@ -344,7 +345,7 @@ def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguou
 
 
 def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path) -> None:
-    q, sink = open_queue(segment_size=1 << 16, keep_segments=0), MemorySink()
+    q, sink = open_queue(segment_size=1 << 16), MemorySink()
     assert "mpqueue_forward" not in metrics.render([spool])
     for _ in range(20):
         q.put(b"." * 20_000)
@@ -506,7 +507,7 @@ def test_a_full_ring_of_delayed_items_is_drained_and_can_be_resent(open_queue: O
     assert (sorted(sink.bodies()), len(q)) == (bodies, 0)
     sink.records.clear()
     forwarder = run(q, sink)
-    assert len(set(sink.bodies())) == forwarder.resent >= len(bodies) - forwarder.lost
+    assert len(set(sink.bodies())) == forwarder.resent == len(bodies) - forwarder.lost
 
 
 def test_an_overtaken_item_that_cannot_be_moved_is_an_error_and_stays_queued(
@@ -523,7 +524,7 @@ def test_an_overtaken_item_that_cannot_be_moved_is_an_error_and_stays_queued(
         sink.records.append(forward.Record((q.stats().epoch, c.take().seq), b"1", {}, 0.0))
         late.release()
     with contextlib.closing(StateFile(q)) as file:
-        file.save(file.state._replace(offered_epoch=q.stats().epoch, offered_seq=2))
+        file.save(file.state._replace(name="spool", epoch=q.stats().epoch, seq=2))
     monkeypatch.setattr(offsets, "_FULL_RETRY_S", 0.01)
     with monkeypatch.context() as patch, pytest.raises(mpqueue.NoSpace):
         patch.setattr(mpqueue.Consumer, "requeue", requeue)
@@ -534,7 +535,7 @@ def test_an_overtaken_item_that_cannot_be_moved_is_an_error_and_stays_queued(
 
 
 def test_losses_after_a_detached_segment_are_counted(open_queue: OpenQueue) -> None:
-    q, sink = open_queue(segment_size=1 << 16, keep_segments=0), MemorySink()
+    q, sink = open_queue(segment_size=1 << 16), MemorySink()
     q.put(b"held", delay=3600)
     for _ in range(40):
         q.put(bytes(20_000))

@@ -194,12 +194,12 @@ def test_backup_takes_over_the_file_only_under_the_original_name(
 ) -> None:
     q, url, copy = open_queue(), f"file:{tmp_path}/out", tmp_path / "copy"
     q.put(b"1")
-    mpqueue.backup(q.path, copy)
     forward_once(url)
+    mpqueue.backup(q.path, copy)
     assert "another file" in forward_once(url, "--name", "other", path=copy, code=7)
     with mpqueue.Queue(copy) as restored:
         restored.put(b"new")
-    assert "1 sent, 1 skipped" in forward_once(url, path=copy)
+    assert "1 sent, 0 skipped, 0 resent" in forward_once(url, path=copy)
     q.put(b"2")
     assert "or to another file" in forward_once(url, code=7)
     forward_once(f"{url}2")

@@ -94,7 +94,7 @@ def test_recreating_the_stream_while_connected_causes_a_resend(
 
 
 @pytest.mark.parametrize("before", [[], [b"0"]], ids=["never forwarded", "forwarded"])
-def test_backup_sends_no_duplicates_to_a_trimmed_subject(
+def test_trimming_the_subject_of_the_original_is_not_a_loss_for_its_backup(
     nats: Nats,
     open_queue: OpenQueue,
     forward_once: ForwardOnce,
@@ -108,7 +108,7 @@ def test_backup_sends_no_duplicates_to_a_trimmed_subject(
     mpqueue.backup(q.path, tmp_path / "copy")
     forward_once(nats.url)
     nats.call(lambda js: js.purge_stream("mpq", keep=1))
-    assert "0 sent, 3 skipped" in forward_once(nats.url, path=tmp_path / "copy")
+    assert "3 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url, path=tmp_path / "copy")
     nats.call(lambda js: js.purge_stream("mpq"))
     assert "0 resent, 0 lost" in forward_once(nats.url, path=tmp_path / "copy")
 

@@ -1,0 +1,194 @@
+"""The ledger, a state machine that records which items were sent to a sink. It performs no I/O.
+
+A sink reports only the offset of its last record. That offset does not show which earlier items
+were sent, because the others may have been delayed, dead-lettered or consumed by another program.
+The ledger supplies that information. It maintains one invariant:
+
+    Up to the sink offset, the sink has stored every record in the ledger. Between the sink offset
+    and the confirmed offset, the sink has lost every record in the ledger. Above both offsets, the
+    forwarder has not acked any item.
+
+Every decision of the forwarder follows from this invariant:
+
+- An item is acked without being sent only if it is in the ledger and not above the sink offset.
+- A lost record leaves the ledger only through a `Change` that counts it. The sink offset can
+  therefore pass a lost record only if the record was resent or counted.
+"""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from mpqueue._model.offset import Offset
+
+Position = int
+"""An offset as one integer, so that consecutive items have consecutive positions. 0 means none."""
+
+_SEQ_MASK = (1 << 64) - 1
+_FIRST, _LAST = attrgetter("first"), attrgetter("last")
+
+
+def position_of(offset: Offset | None) -> Position:
+    """Convert an offset to a position."""
+    return 0 if offset is None else offset[0] << 64 | offset[1]
+
+
+def offset_of(position: Position) -> Offset:
+    """Convert a position to an offset."""
+    return position >> 64, position & _SEQ_MASK
+
+
+class Kind(enum.IntEnum):
+    """What is known about the positions in a span. The values are stored on disk."""
+
+    SENT = 0
+    """Every position was sent."""
+    PRESUMED = 1
+    """A power cut erased the details. Each item was sent unless it was settled in another way."""
+    SUMMARY = 2
+    """Some of the positions were sent, but it is not known which."""
+
+
+class Span(NamedTuple):
+    """The positions from `first` to `last` inclusive, of which at most `records` were sent."""
+
+    first: Position
+    last: Position
+    records: int
+    kind: int = Kind.SENT
+
+    def clip(self, after: Position, until: Position) -> list[Span]:
+        """Return the part of the span in (after, until], as a list of at most one span."""
+        first, last = max(self.first, after + 1), min(self.last, until)
+        if first > last:
+            return []
+        width = (last - first & _SEQ_MASK) + 1
+        return [Span(first, last, min(self.records, width), self.kind)]
+
+
+class Change(NamedTuple):
+    """A transition that replaces the ledger's contents in (after, until] with `spans`."""
+
+    after: Position
+    until: Position
+    spans: Sequence[Span] = ()
+    lost: int = 0
+    """The number of confirmed records that the change gives up."""
+    exact: bool = True
+    """False if `lost` is only an upper bound."""
+
+
+def spans_of(offsets: Sequence[Offset]) -> list[Span]:
+    """Return the spans that contain exactly the given ascending offsets."""
+    first, last = position_of(offsets[0]), position_of(offsets[-1])
+    if last - first + 1 == len(offsets):
+        return [Span(first, last, len(offsets))]
+    return _joined(Span(each, each, 1) for each in map(position_of, offsets))
+
+
+class Ledger:
+    """The positions that were sent to a sink, and how far the sink has stored them.
+
+    Attributes:
+        spans: The disjoint spans in ascending order.
+        confirmed: The highest position that the sink has confirmed and that is not counted as lost.
+        sink: The sink offset. It is below `confirmed` while the sink is missing records.
+    """
+
+    def __init__(self, confirmed: Position = 0) -> None:
+        self.spans: list[Span] = []
+        self.confirmed = self.sink = confirmed
+
+    @property
+    def end(self) -> Position:
+        """The highest position that may have been sent."""
+        return max(self.confirmed, self.spans[-1].last if self.spans else 0)
+
+    # ---- Queries
+
+    def kind_at(self, position: Position) -> int | None:
+        """Return the kind of the span that contains `position`, or None if it was not sent."""
+        found = self.between(position - 1, position)
+        return found[0].kind if found else None
+
+    def was_sent(self, position: Position) -> bool:
+        """Return whether the unsettled item at `position` is known to have been sent."""
+        return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
+
+    def explains(self, position: Position) -> bool:
+        """Return whether the records sent from this queue can account for a sink offset."""
+        return position <= self.confirmed or self.kind_at(position) is not None
+
+    def between(self, after: Position, until: Position) -> list[Span]:
+        """Return the ledger's contents in (after, until]."""
+        spans = self.spans[self._overlap(after, until)]
+        return [part for span in spans for part in span.clip(after, until)]
+
+    # ---- Transitions. Those that return a Change take effect when it is passed to apply().
+
+    def advance(self, position: Position) -> int:
+        """Set the sink offset, and return the number of records that this newly confirms."""
+        newly = _count(self.between(self.confirmed, position))
+        self.sink, self.confirmed = position, max(self.confirmed, position)
+        return newly
+
+    def offer(self, spans: Sequence[Span]) -> Change:
+        """Return the change that must be applied before the records in `spans` are sent.
+
+        The sink can never store a record that these records overtake, so the change removes it.
+        """
+        return self._replace_missing(spans[-1].last, spans)
+
+    def write_off(self) -> Change:
+        """Return the change that counts every record that the sink is still missing as lost."""
+        return self._replace_missing(self.confirmed, ())
+
+    def apply(self, change: Change) -> None:
+        """Apply a change. `confirmed` drops to the sink offset if no missing record remains."""
+        after, until = change.after, change.until
+        if after < until:
+            # Include the neighbors, so that adjacent spans are joined.
+            window = self._overlap(after - 1, until + 1)
+            old = self.spans[window]
+            below = [part for span in old for part in span.clip(0, after)]
+            above = [part for span in old for part in span.clip(until, span.last)]
+            self.spans[window] = _joined([*below, *change.spans, *above])
+        if self.sink < self.confirmed <= until and not self.between(self.sink, self.confirmed):
+            self.confirmed = self.sink
+
+    def summarize(self, keep: int) -> None:
+        """Merge the confirmed spans other than the newest `keep` into one summary."""
+        stored = bisect_right(self.spans, min(self.sink, self.confirmed), key=_LAST)
+        old = self.spans[: max(0, min(stored, len(self.spans) - keep))]
+        if len(old) > 1:
+            self.spans[: len(old)] = [Span(old[0].first, old[-1].last, _count(old), Kind.SUMMARY)]
+
+    def _replace_missing(self, until: Position, spans: Sequence[Span]) -> Change:
+        missing = self.between(self.sink, min(until, self.confirmed))
+        resent = _count(part for span in spans for part in span.clip(0, self.confirmed))
+        exact = all(span.kind == Kind.SENT for span in missing)
+        return Change(self.sink, until, spans, max(0, _count(missing) - resent), exact)
+
+    def _overlap(self, after: Position, until: Position) -> slice:
+        spans = self.spans
+        return slice(
+            bisect_left(spans, after + 1, key=_LAST), bisect_right(spans, until, key=_FIRST)
+        )
+
+
+def _count(spans: Iterable[Span]) -> int:
+    return sum(span.records for span in spans)
+
+
+def _joined(spans: Iterable[Span]) -> list[Span]:
+    result: list[Span] = []
+    for span in spans:
+        if result and (last := result[-1]).last + 1 == span.first and last.kind == span.kind:
+            result[-1] = Span(last.first, span.last, last.records + span.records, span.kind)
+        else:
+            result.append(span)
+    return result

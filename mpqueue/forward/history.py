@@ -1,0 +1,98 @@
+"""Read what the queue's files still show about items that were forwarded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from mpqueue import reader
+from mpqueue._core.forward_state import State
+from mpqueue._core.queue import Queue
+from mpqueue._model import layout
+from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
+from mpqueue.codecs.registry import decode_body
+from mpqueue.forward.record import Record
+from mpqueue.pipeline import ONCE_ID
+from mpqueue.reader.segment import read_rolls
+
+
+def oldest_queued(queue: Queue[Any]) -> Position:
+    """Return the lowest position that an unsettled or future item can have."""
+    stats = queue.stats()
+    with reader.inspect(queue.path) as view:
+        for found in view.items():
+            return position_of((found.epoch, found.seq))
+    return position_of((stats.epoch, stats.next_seq))
+
+
+def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterator[Record]:
+    """Yield the records that the sink has lost and that the queue's files still contain.
+
+    An item that was put after the time `latest` cannot have been sent, whatever its position.
+    """
+    missing = ledger.between(ledger.sink, ledger.confirmed)
+    if not missing:
+        return
+    first_seq = min(offset_of(span.first)[1] for span in missing)
+    with reader.inspect(queue.path) as view:
+        for found in view.items(first_seq, unacked_only=False):
+            offset = (found.epoch, found.seq)
+            position = position_of(offset)
+            if position > missing[-1].last:
+                return
+            kind = ledger.kind_at(position)
+            if position < missing[0].first or kind is None or found.enqueued_at > latest > 0:
+                continue
+            if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
+                continue  # A delayed item is normally sent from a later position.
+            body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers
+            if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":
+                headers = {ONCE_ID: found.id, **headers}
+            yield Record(offset, body, headers, found.enqueued_at)
+
+
+def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change, Position]:
+    """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
+
+    Nothing beyond `state.offered` was sent. Up to that offset, items were sent and acked in order,
+    so the acks show how far the sink had confirmed them.
+
+    Returns:
+        The change that adds the unrecorded positions, and the last confirmed position.
+    """
+    recorded = ledger.spans[-1].last if ledger.spans else 0
+    unconfirmed = ledger.between(ledger.confirmed, recorded)
+    spans = [span._replace(kind=Kind.PRESUMED) for span in unconfirmed]
+    if (unrecorded := state.seq - max(state.since, offset_of(recorded)[1])) > 0:
+        first = max(recorded, state.since) + 1
+        spans += Span(first, ledger.confirmed, unrecorded, Kind.SUMMARY).clip(0, ledger.confirmed)
+
+    epoch, last_seq = state.offered
+    limit = position_of(state.offered)
+    start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
+    # Sequence numbers from this one on were not assigned, or were lost in the power cut.
+    unsettled = min(
+        [position_of((epoch, queue.stats().next_seq))]
+        + [
+            position_of((epoch, roll.previous_seq))
+            for roll in read_rolls(Path(queue.path))
+            if roll.epoch > epoch
+        ]
+    )
+    presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
+    with reader.inspect(queue.path) as view:
+        for found in view.items(state.seq + 1, unacked_only=False):
+            position = position_of((found.epoch, found.seq))
+            if position > max(limit, ledger.end):
+                break
+            if layout.EXT_NOT_BEFORE in found.extension:
+                spans += presumed.clip(start, position - 1)
+                start = max(start, position)
+            elif found.state != "settled" and found.seq > state.rejected:
+                unsettled = min(unsettled, position)
+    spans += presumed.clip(start, limit)
+
+    acked = [part.last for span in spans for part in span.clip(0, unsettled - 1)]
+    change = Change(min(recorded, ledger.confirmed), max(limit, ledger.end), spans)
+    return change, max([ledger.confirmed, *acked])

@@ -1,0 +1,352 @@
+"""Every accepted item is stored by the broker, queued, a dead letter, or counted as lost.
+
+Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
+rollbacks, outages, kills, power cuts, restored backups and option changes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+import mpqueue
+from mpqueue import reader
+from mpqueue._core import forward_state
+from mpqueue._core.forward_state import StateFile
+from mpqueue._util.backoff import Backoff
+from mpqueue.forward import Forwarder, Record, RecordRefused, SinkLost, SinkUnavailable, Source
+
+SMALL = {"segment_size": 1 << 16}
+OPTIONS = [{}, SMALL, {**SMALL, "retain": 3600}, {**SMALL, "max_segments": 8, "retain": 3600}]
+CHANGES = [{"retain": 0}, {"retain": 3600}, {"keep_segments": 0}, {"max_attempts": 2}]
+LABEL = 8  # Each body begins with its kind and a unique number.
+DELAYS = {"due": 1e-6, "far": 3600}
+MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # Power cuts are simulated.
+
+
+class Killed(BaseException):
+    """Stops a run. The test then undoes what the forwarder wrote while it was exiting."""
+
+
+class Broker:
+    """A sink that keeps one stream for each source and injects the faults that `World` plans."""
+
+    def __init__(self, world: World) -> None:
+        self.name = "first address"
+        self.world = world
+        self.streams: dict[tuple[str, str], list[Record]] = {}
+        self.stream: list[Record] = []
+        self.removed: set[bytes] = set()
+        self.trimmed: set[tuple[int, int]] = set()
+        self.limit = 1 << 30
+
+    def open(self, source: Source) -> None:
+        self.stream = self.streams.setdefault((source.uuid, source.name), [])
+
+    def last_offset(self) -> tuple[int, int] | None:
+        self.expected = self.end()
+        return self.expected
+
+    def end(self) -> tuple[int, int] | None:
+        return self.stream[-1].offset if self.stream else None
+
+    def write(self, batch: Sequence[Record]) -> int:
+        self.world.step(may_fail=True)
+        if self.end() != self.expected:
+            raise SinkUnavailable("the stream has changed")
+        good = list(itertools.takewhile(lambda each: each.body[:3] != b"bad", batch[: self.limit]))
+        if not good:
+            raise RecordRefused("bad")
+        offsets = [self.end() or (0, 0), *(each.offset for each in good)]
+        assert offsets == sorted(set(offsets))
+        self.stream += [each._replace(body=each.body[:LABEL]) for each in good]
+        self.expected = self.end()
+        self.world.step(may_fail=True)
+        return len(good)
+
+    def close(self) -> None:
+        pass
+
+    def roll_back(self, records: int) -> None:
+        for _ in range(records):
+            if self.stream and self.end() not in self.trimmed:
+                self.removed.add(self.stream.pop().body)
+
+
+class World:
+    """A queue and a broker, with a record of what must have happened to each item."""
+
+    def __init__(self, directory: Path, options: dict[str, Any]) -> None:
+        self.directory = directory
+        self.paths = [directory / "spool"]
+        self.queue = mpqueue.Queue(self.paths[0], **options)
+        self.broker = Broker(self)
+        self.accepted: list[bytes] = []
+        self.consumed: set[bytes] = set()
+        self.name = "orders"
+        self.lost = 0
+        self.retained = options in ({}, {**SMALL, "retain": 3600})  # {} never fills a segment.
+        self.exact = True  # False once an event has made duplicates legitimate.
+        self.redriven = False
+        self.faults: dict[int, str] = {}
+        self.steps = 0
+        self.synced = self.at_kill = b""
+
+    @property
+    def state_file(self) -> Path:
+        return self.paths[-1] / forward_state.NAME
+
+    def step(self, may_fail: bool = False) -> None:
+        self.steps += 1
+        fault = self.faults.pop(self.steps, None)
+        if fault == "kill":
+            self.faults.clear()
+            self.at_kill, self.durable = self.state_file.read_bytes(), self.synced
+            raise Killed
+        if fault == "rollback":
+            self.broker.roll_back(3)
+        if fault == "outage" and may_fail:
+            raise SinkUnavailable("outage")
+
+    # ---- Events
+
+    def put(self, kinds: list[str], size: int) -> None:
+        for kind in kinds:
+            label = b"%b%05d" % (kind.encode(), len(self.accepted))
+            with contextlib.suppress(mpqueue.Full):
+                self.queue.put(label + bytes(size), delay=DELAYS.get(kind), timeout=0)
+                self.accepted.append(label)
+
+    def forward(self, faults: dict[int, str], batch: int = 512, strict: bool = False) -> bool:
+        """Run a forwarder, and return whether it was killed."""
+        self.faults, self.steps = dict(faults), 0
+        warnings: list[str] = []
+        options = {"name": self.name, "batch": batch, "strict": strict, "retry_timeout": 60}
+        forwarder = Forwarder(self.queue, self.broker, on_warning=warnings.append, **options)
+        try:
+            forwarder.run(once=True)
+        except Killed:
+            self.state_file.write_bytes(self.at_kill)
+            return True
+        except SinkLost:
+            assert strict and not (self.retained and self.exact)
+        except mpqueue.Full:
+            self.exact = False
+        assert not self.exact or not any("at most" in text for text in warnings)
+        self.lost += forwarder.lost
+        return False
+
+    def power_cut(self, step: int, batch: int, kept: str, undo_acks: bool, records: int) -> None:
+        """Kill a forwarder, and lose unsynced writes on both sides."""
+        self.queue.checkpoint()
+        path = self.paths[-1]
+        cursor, segments = (path / "cursor").read_bytes(), sorted(path.glob("segment-*"))
+        if self.forward({step: "kill"}, batch):
+            old, new = self.durable, self.at_kill
+            mixed = {"none": old, "header": new[:512] + old[512:], "journal": old[:512] + new[512:]}
+            self.state_file.write_bytes(mixed[kept])
+            self.exact = False
+        self.queue.close()
+        plain = all(label[:3] == b"now" for label in self.accepted)
+        if undo_acks and plain and segments == sorted(path.glob("segment-*")):
+            (path / "cursor").write_bytes(cursor)
+        self.reboot()
+        if records:
+            self.broker.roll_back(records)
+
+    def reboot(self) -> None:
+        self.queue.close()
+        (self.paths[-1] / "control").unlink()
+        self.queue = mpqueue.Queue(self.paths[-1])
+
+    def roll_back(self, records: int) -> None:
+        self.broker.roll_back(records)
+
+    def trim(self) -> None:
+        """Let a reader remove the records. The offset stays, and no rollback goes below it."""
+        self.broker.trimmed.update(each.offset for each in self.broker.stream)
+
+    def consume(self, outcomes: list[str]) -> None:
+        with self.queue.consumer() as consumer:
+            items = consumer.reserve_many(len(outcomes), timeout=0)
+            for item, outcome in zip(items, outcomes, strict=False):
+                if outcome == "ack":
+                    self.consumed.add(item.body[:LABEL])
+                    item.ack()
+                elif outcome == "retry":
+                    item.nack(3600)
+                else:
+                    item.dead_letter()
+
+    def redrive(self) -> None:
+        self.redriven = True
+        with contextlib.suppress(mpqueue.Full):
+            self.queue.dead.redrive(timeout=0)
+
+    def change(self, options: dict[str, Any]) -> None:
+        self.retained &= "retain" not in options or bool(options["retain"])
+        self.queue.set_options(**options)
+
+    def limit_writes(self, records: int) -> None:
+        self.broker.limit = records
+
+    def rename(self) -> None:
+        self.settle()
+        self.name += "x"
+        self.broker.stream = []
+
+    def fail_over(self) -> None:
+        """Reach the broker at a new address. An empty broker there would count as a new sink."""
+        self.settle()
+        self.broker.name += "x"
+        if len(self.broker.stream) > 1:
+            self.broker.roll_back(len(self.broker.stream) // 2)
+        self.settle()
+
+    def restore(self, outcomes: list[str], records: int) -> None:
+        """Take a backup, let the original continue for a while, and then switch to the backup."""
+        self.settle_origin()
+        copy = self.directory / f"backup{len(self.paths)}"
+        mpqueue.backup(self.paths[-1], copy)
+        consumed = set(self.consumed)
+        self.consume(outcomes)
+        self.forward({})
+        self.consumed = consumed
+        self.queue.close()
+        self.paths.append(copy)
+        self.queue = mpqueue.Queue(copy)
+        self.synced = self.state_file.read_bytes()
+        self.exact = False
+        if records:
+            self.broker.roll_back(records)
+        self.settle()
+
+    def settle_origin(self) -> None:
+        state = forward_state.read(self.paths[-1], self.queue._files_uuid)
+        if state is not None and state.name != self.name:
+            self.settle()
+
+    def settle(self) -> None:
+        self.forward({})
+        self.queue.checkpoint()
+
+    # ---- The invariant
+
+    def verify(self) -> None:
+        self.settle()
+        streams = self.broker.streams.values()
+        stored = [record.body for stream in streams for record in stream]
+        with reader.inspect(self.paths[-1]) as view:
+            queued = {found.body[:LABEL] for found in view.items()}
+        dead = {letter.body[:LABEL] for letter in self.queue.dead}
+        missing = set(self.accepted) - {*stored, *queued, *dead, *self.consumed}
+        assert missing <= self.broker.removed, "an item was acked without being sent"
+        assert len(missing) <= self.lost, "a loss was not counted"
+        assert not any(label[:3] == b"far" for label in stored)
+        if self.retained:
+            assert not missing
+        if self.exact and not self.redriven:
+            assert {label[:3] for label in queued} <= {b"far"}
+            assert self.lost <= len(self.broker.removed - set(stored)), "the count is too high"
+            assert len(stored) == len(set(stored))
+            assert not (self.retained and self.lost)
+            for stream in streams:
+                ordinary = [record.body for record in stream if record.body[:3] == b"now"]
+                assert ordinary == sorted(ordinary)
+
+
+@contextlib.contextmanager
+def simulation(options: dict[str, Any]) -> Iterator[World]:
+    save, sync = StateFile.save, StateFile.sync
+
+    def save_and_step(file: StateFile, state: forward_state.State) -> None:
+        save(file, state)
+        world.step()
+
+    def sync_and_copy(file: StateFile) -> None:
+        sync(file)
+        world.synced = world.state_file.read_bytes()
+
+    with (
+        tempfile.TemporaryDirectory(dir=MEMORY) as directory,
+        mock.patch.multiple(StateFile, save=save_and_step, sync=sync_and_copy),
+        mock.patch.multiple(forward_state, SYNC_S=3600, _REWRITE_BYTES=2000),
+        mock.patch.object(Backoff, "next", return_value=0),
+    ):
+        world = World(Path(directory), options)
+        try:
+            yield world
+        finally:
+            world.queue.close()
+            for path in world.paths:
+                mpqueue.destroy(path)
+
+
+def event(name: str, *arguments: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
+    return st.tuples(st.just(name), *arguments)
+
+
+BATCHES = st.sampled_from([512, 1, 3])
+RECORDS = st.sampled_from([1, 2, 5, 11, 1000])
+OUTCOMES = st.lists(st.sampled_from(["ack", "retry", "dead"]), min_size=1, max_size=3)
+FAULTS = st.dictionaries(
+    st.integers(1, 20), st.sampled_from(["kill", "outage", "rollback"]), max_size=3
+)
+PUT = event(
+    "put",
+    st.lists(st.sampled_from(["now"] * 4 + ["due", "far", "bad"]), min_size=3, max_size=12)
+    | st.just(["now"] * 12)
+    | st.just((["far"] + ["now"] * 3) * 6),
+    st.sampled_from([20_000, 10]),
+)
+FORWARD = event("forward", FAULTS, BATCHES, st.booleans())
+POWER_CUT = event(
+    "power_cut",
+    st.integers(1, 20),
+    BATCHES,
+    st.sampled_from(["none", "header", "journal"]),
+    st.booleans(),
+    st.just(0) | RECORDS,
+)
+OTHER = st.one_of(
+    event("roll_back", RECORDS),
+    event("roll_back", st.integers(1, 30)),
+    event("reboot"),
+    event("trim"),
+    event("consume", OUTCOMES),
+    event("redrive"),
+    event("change", st.sampled_from(CHANGES)),
+    event("limit_writes", st.integers(1, 4)),
+    event("rename"),
+    event("fail_over"),
+    event("restore", OUTCOMES, st.just(0) | RECORDS),
+)
+ROUND = st.tuples(
+    PUT,
+    st.none() | OTHER,
+    st.one_of(FORWARD, FORWARD.map(tuple), POWER_CUT),
+    st.none() | event("roll_back", RECORDS) | OTHER,
+)
+
+
+@pytest.mark.parametrize("examples", [60, pytest.param(2000, marks=pytest.mark.exhaustive)])
+def test_every_item_is_accounted_for(examples: int) -> None:
+    @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
+    @given(st.sampled_from(OPTIONS), st.lists(ROUND, min_size=1, max_size=5))
+    def check(options: dict[str, Any], rounds: list[tuple[Any, ...]]) -> None:
+        with simulation(options) as world:
+            for name, *arguments in filter(None, itertools.chain(*rounds)):
+                getattr(world, name)(*arguments)
+            world.verify()
+
+    check()

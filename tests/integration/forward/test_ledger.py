@@ -1,0 +1,97 @@
+"""The ledger agrees with a model that stores every position, and survives being saved."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from conftest import OpenQueue
+from mpqueue._core import forward_state
+from mpqueue._core.forward_state import State, StateFile
+from mpqueue._model.ledger import Change, Kind, Ledger, Span, offset_of, position_of, spans_of
+from mpqueue._util import sector_record
+
+UNIVERSE = [
+    position_of((epoch, seq))
+    for epoch, first in ((7, 1), (9, 30))
+    for seq in range(first, first + 20)
+]
+
+
+def members(spans: Iterable[Span]) -> set[int]:
+    return {each for span in spans for each in range(span.first, span.last + 1)}
+
+
+@given(st.data())
+def test_each_confirmed_record_is_stored_missing_or_counted_once(data: st.DataObject) -> None:
+    ledger = Ledger()
+    stored: list[int] = []
+    acked: set[int] = set()
+    lost = 0
+    for _ in range(data.draw(st.integers(1, 12))):
+        del stored[max(0, len(stored) - data.draw(st.sampled_from([0, 0, 1, 3, 99]))) :]
+        ledger.advance(stored[-1] if stored else 0)
+        acked.update(stored)
+        if ledger.sink < ledger.confirmed:
+            choices = sorted(members(ledger.between(ledger.sink, ledger.confirmed)))
+        else:
+            choices = [each for each in UNIVERSE if each > ledger.sink and each not in acked][:8]
+        batch = [each for each in choices if data.draw(st.booleans())]
+        change = ledger.offer(spans_of([*map(offset_of, batch)])) if batch else ledger.write_off()
+        ledger.apply(change)
+        lost += change.lost
+        assert change.exact
+        stored += batch[: data.draw(st.integers(0, 8))]
+        if stored and data.draw(st.booleans()):  # Otherwise the confirmation is lost.
+            ledger.advance(stored[-1])
+            acked.update(stored)
+
+        assert members(ledger.between(0, ledger.sink)) == {*stored} - {
+            each for each in stored if each > ledger.sink
+        }
+        assert len(acked) == lost + len(members(ledger.between(0, ledger.confirmed)))
+        assert {each for each in UNIVERSE if ledger.was_sent(each)} == members(ledger.spans)
+
+
+@given(st.sets(st.sampled_from(UNIVERSE), min_size=1), st.integers(0, 5), st.integers(0, 39))
+def test_a_summary_never_undercounts_or_lets_an_item_be_skipped(
+    sent: set[int], keep: int, index: int
+) -> None:
+    ledger = Ledger()
+    ledger.apply(ledger.offer(spans_of([*map(offset_of, sorted(sent))])))
+    ledger.advance(max(sent))
+    ledger.summarize(keep)
+    assert len(ledger.spans) <= keep + 1
+    assert {each for each in UNIVERSE if ledger.was_sent(each)} <= sent
+    ledger.advance(UNIVERSE[index])
+    change, lost = ledger.write_off(), sum(each > UNIVERSE[index] for each in sent)
+    assert change.lost == lost if change.exact else change.lost >= lost
+
+
+def test_the_file_stays_small_and_restores_the_ledger(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forward_state, "MAX_SPANS", 10)
+    monkeypatch.setattr(forward_state, "_REWRITE_BYTES", 1000)
+    q = open_queue()
+    with contextlib.closing(StateFile(q)) as file:
+        for seq in range(2, 600, 2):
+            file.apply(Change(seq - 2, seq, [Span(seq, seq, 1)]))
+            file.ledger.advance(seq)
+            file.save(file.state)
+    with contextlib.closing(StateFile(q)) as loaded:
+        assert (loaded.ledger.spans, loaded.incomplete) == (file.ledger.spans, False)
+        assert loaded.ledger.spans[0].kind == Kind.SUMMARY
+        assert sum(span.records for span in loaded.ledger.spans) == 299
+        assert loaded.state.size < 2000
+
+
+def test_the_largest_state_fits_in_a_sector() -> None:
+    counts = dict.fromkeys(State._fields, 10**13 - 1)
+    epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running"), 10**16 - 1)
+    rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
+    sector_record.pack({**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
