@@ -20,6 +20,8 @@
 #include "recovery/rebuild.h"
 #include "recovery/sweep.h"
 
+#define RETAIN_MARGIN 3u /* the next tail, a preallocated segment and one for compaction */
+
 static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 struct mpq_error *error)
 {
@@ -210,6 +212,38 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
     mpq_segments_evict_all(queue);
 }
 
+/* Adds the settled segments below `oldest` to r->held, so that the `retain` option survives a
+ * reboot. They become detached segments, which the consumer frees when their period has ended. The
+ * newest are preferred, and RETAIN_MARGIN segments remain available for producers. */
+static mpq_status retain_settled(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                 uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
+{
+    uint64_t used = RETAIN_MARGIN + r->held.count + (r->last != 0 ? r->last + 1 - oldest : 0);
+    uint32_t first = found->count;
+    for (; first > 0 && used < max_segments; first--) {
+        const uint64_t generation = found->list[first - 1];
+        used += generation < oldest && !mpq_generations_contain(&r->held, generation);
+    }
+    struct mpq_generations kept = {.io = r->queue->io};
+    for (uint32_t i = 0; i < found->count; i++) {
+        const uint64_t generation = found->list[i];
+        bool keep = mpq_generations_contain(&r->held, generation);
+        if (!keep && i >= first && generation < oldest &&
+            MPQ_POSITION(generation, MPQ_SEGMENT_FIRST) < r->window_position) {
+            struct mpq_roll roll;
+            const struct mpq_segment *segment = mpq_segment_map(r->queue, generation, NULL);
+            keep = segment != NULL && mpq_roll_read(r->queue, segment, &roll);
+        }
+        if (keep && !mpq_generations_add(&kept, generation)) {
+            kept.io->free(kept.io, kept.list);
+            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
+        }
+    }
+    kept.io->free(kept.io, r->held.list);
+    r->held = kept;
+    return MPQ_OK;
+}
+
 static mpq_status detach_held(struct mpq_rebuild_state *r, uint64_t oldest, struct mpq_error *error)
 {
     for (uint32_t i = 0; i < r->held.count && r->held.list[i] < oldest; i++) {
@@ -331,7 +365,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))
         oldest = mpq_max64(window_generation, 1);
-    if ((status = detach_held(r, oldest, error)) != MPQ_OK)
+    if (meta->options.retain_ns != 0 && !needs_space && !r->upgraded)
+        status = retain_settled(r, found, oldest, meta->options.max_segments, error);
+    if (status != MPQ_OK || (status = detach_held(r, oldest, error)) != MPQ_OK)
         return status;
     fill_control(r, meta, &tail, oldest);
     remove_unused_segments(r, found, window_generation);

@@ -188,11 +188,13 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Segments that were already reclaimed are not needed. */
+    /* Segments that were already reclaimed are not needed. Only the consumer may decide that the
+     * `retain` period of a segment has ended. */
+    const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
     if (previous_oldest <= mpq_max64(current, 1))
-        oldest = *any_held ? previous_oldest : mpq_max64(oldest, previous_oldest);
+        oldest = keep_ring ? previous_oldest : mpq_max64(oldest, previous_oldest);
     for (uint32_t i = 0; i < found->count; i++) /* Find the lowest generation whose file exists. */
         if (found->list[i] >= oldest && found->list[i] < current)
             return found->list[i];
@@ -223,9 +225,10 @@ static void restore_ring(struct mpq_queue *queue, const struct mpq_generations *
         for (uint32_t k = 0; k < corrupt_count; k++)
             if (corrupt[k] == generation)
                 bytes |= MPQ_RING_CORRUPT;
+        if (mpq_load(entry->generation) != generation)
+            mpq_store(entry->freed_at, 0);
         mpq_store(entry->generation, generation);
         mpq_store(entry->bytes, bytes);
-        mpq_store(entry->freed_at, 0);
         mpq_store(entry->state, MPQ_STATE(0, MPQ_RING_PREPARED));
     }
 }
