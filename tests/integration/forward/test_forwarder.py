@@ -401,9 +401,9 @@ def test_invalid_urls_are_usage_errors(spool: Path, capsys: pytest.CaptureFixtur
     for url, text in (
         ("redis", "is not a URL"),
         ("kafka://host", "no sink has the scheme 'kafka'"),
-        ("redis://host:port", "Port"),
+        ("redis://host:port", "a port in the URL is invalid"),
         ("nats://", "has no host"),
-        ("nats://host:port", "Port"),
+        ("nats://host:port", "a port in the URL is invalid"),
         ("postgresql://host:port/", "must be a number"),
     ):
         assert main(["forward", str(spool), url]) == 2
