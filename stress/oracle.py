@@ -204,6 +204,8 @@ def _ready_by(
     if before.ready_by is not None or before.consumer == delivery.consumer:
         return before.ready_by
     # The consumer ended with the item in flight, or during its nack.
+    if before.attempts >= 3:
+        return None  # A later consumer may have delayed it, to separate it from other items.
     successor = roles[bisect_right(roles, before.role_began)]
     return successor + before.nacked * (int(LONG_SECONDS * 1e9) + ROUNDING_NS)
 

@@ -46,7 +46,7 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
 struct mpq_order { /* see order.c */
     uint64_t others_end; /* Unread items below this seq go before repeated failures. */
     uint64_t retries; /* the number of keys that have been given to retries */
-    bool has_retries; /* The ready heap may contain such a key. */
+    uint64_t pass_end; /* The latest pass over a range covers the keys below this one. */
 };
 
 struct mpq_consumer {

@@ -5,19 +5,23 @@
  * item that crashes the consumer is never nacked. A repeated failure is an item that has failed at
  * least twice. It gets a key in consumer->ready that is higher than any seq.
  *
- * I1. After a repeated failure, up to OTHERS_PER_FAILURE waiting items go before the next one.
- * I2. If a repeated failure ended the previous consumer and attempts are unlimited, all waiting
+ * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next one.
+ *     This also holds if the consumer is restarted in between.
+ * I2. If a repeated failure ended the previous consumer and attempts are unlimited, all unread
  *     items go before it.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due, and items that crashed the consumer in the order of their attempts.
  * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */
 #include "ack/order.h"
 
+#include "log/frame.h"
 #include "ack/attempts.h"
 
 /* This many fast items take about as long as one slow failure, and delay a retry only briefly. */
 #define OTHERS_PER_FAILURE 1000u
-#define SEQ_BITS 46 /* enough to tell apart the items that are in a queue at one time */
+/* The low bits of the seq make a key unique. These are their numbers in the two kinds of key. */
+#define CRASHED_SEQ_BITS 46
+#define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
 static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t attempts)
 {
@@ -34,15 +38,31 @@ static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
     consumer->order.others_end = mpq_max64(consumer->order.others_end, end);
 }
 
-uint64_t mpq_order_inherit(struct mpq_consumer *consumer, uint64_t seq, uint16_t attempts,
-                           bool confirmed)
+static uint64_t make_key(uint64_t kind, uint64_t rank, uint64_t seq, unsigned seq_bits)
+{
+    rank = mpq_min64(rank, (MPQ_KEY_OVERDUE - 1) >> seq_bits);
+    return kind | rank << seq_bits | (seq & ((1ULL << seq_bits) - 1));
+}
+
+uint64_t mpq_order_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* With a limit on attempts, the item soon becomes a dead letter instead. */
-    if (confirmed || !failed_repeatedly(consumer, attempts) || mpq_attempts_limit(consumer) != 0)
+    const struct mpq_frame *header = &item->frame.header;
+    if (!failed_repeatedly(consumer, item->attempts) ||
+        mpq_attempts_exhausted(consumer, item->attempts))
+        return 0;
+    if (item->confirmed) {
+        const uint64_t due = mpq_frame_due(item->segment, item->offset, header);
+        if (due == 0) /* The item was returned without a delay. */
+            return 0;
+        const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
+        let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
+        return make_key(MPQ_KEY_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
+    }
+    if (mpq_attempts_limit(consumer) != 0) /* The item will soon be isolated instead. */
         return 0;
     let_others_go_first(consumer, UINT64_MAX);
-    return MPQ_KEY_CRASHED | (uint64_t)attempts << SEQ_BITS | (seq & ((1ULL << SEQ_BITS) - 1));
+    return make_key(MPQ_KEY_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
 }
 
 uint64_t mpq_order_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -52,7 +72,6 @@ uint64_t mpq_order_retry(struct mpq_consumer *consumer, const struct mpq_entry *
     if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;
-    consumer->order.has_retries = true;
     return MPQ_KEY_RETRY | consumer->order.retries++;
 }
 

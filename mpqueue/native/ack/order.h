@@ -4,15 +4,15 @@
 
 #include "include/mpq.h"
 #include "ack/inflight.h"
+#include "ack/reread.h"
 
-/* The lowest keys of the two kinds of repeated failures in consumer->ready. */
-#define MPQ_KEY_CRASHED (1ULL << 62)
-#define MPQ_KEY_RETRY (1ULL << 63)
+/* The lowest keys of the three kinds of repeated failures in consumer->ready. */
+#define MPQ_KEY_OVERDUE (1ULL << 62) /* a retry that was already due when the consumer found it */
+#define MPQ_KEY_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
+#define MPQ_KEY_RETRY (3ULL << 62) /* any other retry */
 
-/* Returns the key of an item that previous consumers left unsettled, or 0 if the item keeps its
- * position. */
-uint64_t mpq_order_inherit(struct mpq_consumer *consumer, uint64_t seq, uint16_t attempts,
-                           bool confirmed);
+/* Returns the key of a ready item that previous consumers left, or 0 if it keeps its position. */
+uint64_t mpq_order_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Returns the key of an item whose delay or lease has just ended, or 0 if the item keeps its
  * position. */
@@ -24,7 +24,7 @@ void mpq_order_note_failure(struct mpq_consumer *consumer, const struct mpq_entr
 /* Returns true if the next item of the scan goes before the ready item with the key `key`. */
 static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t key)
 {
-    return key >= MPQ_KEY_CRASHED && consumer->read_seq < consumer->order.others_end;
+    return key >= MPQ_KEY_OVERDUE && consumer->read_seq < consumer->order.others_end;
 }
 
 #endif

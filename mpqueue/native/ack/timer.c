@@ -181,16 +181,6 @@ uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *en
     return key;
 }
 
-void mpq_ready_restore_order(struct mpq_consumer *consumer, uint64_t first_key)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
-         entry = mpq_entry_next(consumer, entry->seq + 1, true))
-        if (entry->state == MPQ_ENTRY_READY && mpq_heap_key(&consumer->ready, entry) >= first_key)
-            mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
-    consumer->order.has_retries = false;
-}
-
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
@@ -210,6 +200,14 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
     return MPQ_OK;
 }
 
+static void restore_order(struct mpq_consumer *consumer)
+{
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_READY)
+            mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
+}
+
 static void end_retry_delays(struct mpq_consumer *consumer)
 {
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;
@@ -225,7 +223,7 @@ mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     consumer->ordered = true;
-    mpq_ready_restore_order(consumer, 0);
+    restore_order(consumer);
     end_retry_delays(consumer);
     status = mpq_delays_expire(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);

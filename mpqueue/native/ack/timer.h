@@ -61,9 +61,6 @@ uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_
  */
 uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Gives each ready item whose key is at least `first_key` its mpq_ready_key() again. */
-void mpq_ready_restore_order(struct mpq_consumer *consumer, uint64_t first_key);
-
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error);
 

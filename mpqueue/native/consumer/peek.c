@@ -26,7 +26,7 @@ static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct
 {
     const uint64_t key = entry != NULL ? mpq_heap_key(&consumer->ready, entry) + 1 : 0;
     struct mpq_entry *next = mpq_ready_from(consumer, key);
-    return next == NULL && key < MPQ_KEY_CRASHED ? mpq_ready_from(consumer, MPQ_KEY_CRASHED) : next;
+    return next == NULL && key < MPQ_KEY_OVERDUE ? mpq_ready_from(consumer, MPQ_KEY_OVERDUE) : next;
 }
 
 static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)

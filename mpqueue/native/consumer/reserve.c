@@ -17,12 +17,12 @@
 #include "ack/inflight.h"
 #include "ack/order.h"
 #include "ack/reread.h"
-#include "ack/timer.h"
 #include "ack/window.h"
 #include "retry/compaction.h"
 #include "retry/dead_letter.h"
 #include "retry/isolation.h"
 #include "retry/lease.h"
+#include "retry/nack.h"
 #include "consumer/copies.h"
 #include "consumer/notify_fd.h"
 #include "consumer/reserve_fast.h"
@@ -76,17 +76,15 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
            (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
 }
 
-/* Sets range->next for the item that it finds. A pass over a range delivers each item once, so
- * retries cannot starve anything and keep their positions. Items that crashed the consumer go last.
- */
+/* Sets range->next for the item that it finds. Repeated failures go at the end of the pass. */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
     mpq_status status = mpq_copies_due(consumer) ? mpq_copies_scan(consumer, error) : MPQ_OK;
     if (status != MPQ_OK)
         return status;
-    if (range->first == 0 && consumer->order.has_retries)
-        mpq_ready_restore_order(consumer, MPQ_KEY_RETRY);
+    if (range->first == 0)
+        consumer->order.pass_end = MPQ_KEY_RETRY | consumer->order.retries;
     struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
     if (entry != NULL && mpq_heap_key(&consumer->ready, entry) < range->end) {
         range->next = mpq_heap_key(&consumer->ready, entry) + 1;
@@ -99,9 +97,12 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     }
     if (status != MPQ_OK && status != MPQ_EMPTY)
         return status;
-    entry = mpq_ready_from(consumer, MPQ_KEY_CRASHED);
-    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= MPQ_KEY_RETRY ||
-        is_incomplete(consumer, range))
+    if (is_incomplete(consumer, range))
+        return MPQ_EMPTY;
+    do
+        entry = mpq_ready_from(consumer, MPQ_KEY_OVERDUE);
+    while (entry != NULL && mpq_separate(consumer, entry));
+    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= consumer->order.pass_end)
         return MPQ_EMPTY;
     range->next = range->end;
     return read_ready(consumer, entry, out, error);
@@ -120,6 +121,12 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
         const mpq_status status = mpq_scan_next(consumer, out, error);
         if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
             return status;
+    }
+    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_KEY_CRASHED)) {
+        while (consumer->ready.count != 0 && mpq_separate(consumer, mpq_heap_top(&consumer->ready)))
+            ;
+        if (consumer->ready.count == 0)
+            return mpq_scan_next(consumer, out, error);
     }
     return read_ready(consumer, mpq_heap_top(&consumer->ready), out, error);
 }

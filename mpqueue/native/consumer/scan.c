@@ -58,12 +58,11 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     return STEP_CONTINUE;
 }
 
-/* Returns STEP_ITEM, unless the item has repeatedly ended a consumer and so goes after others. */
+/* Returns STEP_ITEM, unless the item has failed repeatedly and so goes after others. */
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {
-    const uint64_t key =
-        mpq_order_inherit(consumer, out->frame.header.seq, out->attempts, out->confirmed);
+    const uint64_t key = mpq_order_inherit(consumer, out);
     if (key == 0)
         return STEP_ITEM;
     struct mpq_entry *entry = mpq_ready_entry(consumer, out);

@@ -2,6 +2,9 @@
  *
  * The item stays in its frame and keeps its seq. A delay is stored in the frame's mark.
  *
+ * Items that fail together would also be retried together, so one bad item could keep the others
+ * from ever finishing. From SEPARATE_ATTEMPTS on, such items get different random delays.
+ *
  * I1. A nack needs no space in the queue or on the disk.
  * I2. An item that has reached max_attempts is not delayed, because it will be dead-lettered. */
 #include "retry/nack.h"
@@ -14,6 +17,24 @@
 #include "ack/timer.h"
 
 #define BACKOFF UINT64_MAX /* a delay that stands for the queue's backoff */
+#define SEPARATE_ATTEMPTS 3u
+
+/* Shortens a delay by a random part of up to `millionths`. */
+static uint64_t with_jitter(struct mpq_queue *queue, uint64_t ns, uint64_t millionths)
+{
+    uint32_t random = 0;
+    if (millionths != 0 && ns != 0)
+        (void)queue->io->random(queue->io, &random, sizeof random);
+    /* Delays are below 2^62, so this cannot overflow. */
+    return ns -
+           (uint64_t)((double)ns * ((double)millionths / MPQ_MILLION) * (random / 4294967296.0));
+}
+
+static uint64_t separate_backoff(struct mpq_queue *queue, uint32_t attempts)
+{
+    return with_jitter(queue, mpq_backoff(queue, attempts),
+                       attempts >= SEPARATE_ATTEMPTS ? MPQ_MILLION / 2 : 0);
+}
 
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
@@ -56,7 +77,9 @@ static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *en
 {
     const bool counted = !entry->uncounted;
     if (delay_ns == BACKOFF)
-        delay_ns = mpq_backoff(consumer->queue, entry->attempts + (uint32_t)!counted);
+        delay_ns = (cause == MPQ_CAUSE_UNKNOWN
+                        ? separate_backoff
+                        : mpq_backoff)(consumer->queue, entry->attempts + (uint32_t)!counted);
     const mpq_status status = mpq_entry_release(consumer, entry, cause, delay_ns, error);
     if (status == MPQ_OK && counted)
         mpq_counter_add(consumer->queue->control->nacked_items, 1);
@@ -70,6 +93,24 @@ static void finish(struct mpq_consumer *consumer)
     mpq_settle_commit(consumer);
     mpq_cursor_writer_notify(consumer);
     mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
+}
+
+bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t key = mpq_heap_key(&consumer->ready, entry);
+    if (key < MPQ_KEY_CRASHED || key >= MPQ_KEY_RETRY || entry->attempts < SEPARATE_ATTEMPTS ||
+        consumer->in_flight == 0 || consumer->peeking || mpq_attempts_limit(consumer) != 0 ||
+        !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
+        return false;
+    mpq_heap_remove(&consumer->ready, entry);
+    entry->confirmed = true; /* A mark stores a due time only for a confirmed attempt. */
+    mpq_delay_begin(consumer, entry,
+                    mpq_deadline_after(consumer,
+                                       separate_backoff(consumer->queue, entry->attempts)));
+    mpq_entry_store(consumer, entry);
+    finish(consumer);
+    return true;
 }
 
 static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
@@ -144,11 +185,6 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts)
     if (steps == 0)
         return 0;
     const uint64_t step = attempts == 0 ? 0 : mpq_min64(attempts, steps) - 1;
-    const uint64_t ns = mpq_load(control->backoff_ns[step]);
-    const uint64_t jitter = mpq_min64(mpq_load(control->backoff_jitter), MPQ_MILLION);
-    uint32_t random = 0;
-    if (jitter != 0)
-        (void)queue->io->random(queue->io, &random, sizeof random);
-    /* Computes ns * (1 - jitter * random). Delays are below 2^62, so this cannot overflow. */
-    return ns - (uint64_t)((double)ns * ((double)jitter / MPQ_MILLION) * (random / 4294967296.0));
+    return with_jitter(queue, mpq_load(control->backoff_ns[step]),
+                       mpq_min64(mpq_load(control->backoff_jitter), MPQ_MILLION));
 }

@@ -9,4 +9,8 @@
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error);
 
+/* Delays a ready item if it has been in flight during several crashes and would now join other
+ * items in flight. Returns true if it did. */
+bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry);
+
 #endif

@@ -95,7 +95,7 @@ static void a_pass_delivers_every_ready_item_once(void)
     fail(1);
     struct mpq_range range = {0};
     CHECK_STATUS(mpq_end_seq(consumer, &range.end, &error), MPQ_OK, error);
-    for (uint32_t id = 1; id <= 4; id++)
+    for (uint32_t id = 2; id < 6; id++)
         CHECK_EQ(next_of(&range), id % 4);
     CHECK_EQ(next_of(&range), UINT32_MAX);
     end();
@@ -109,6 +109,63 @@ static void a_pass_delivers_an_item_that_crashed_the_consumer_only_once(void)
     struct mpq_range range = {.end = 2};
     CHECK_EQ(next_of(&range), 0);
     CHECK_EQ(next_of(&range), UINT32_MAX);
+    end();
+}
+
+static void retries_keep_their_turns_across_restarts(void)
+{
+    put_items(4);
+    for (uint32_t id = 0; id < 3; id++) {
+        fail(id);
+        fail(id);
+    }
+    for (uint32_t turn = 0; turn < 7; turn++) {
+        monotonic += SECOND; /* A stored due time is rounded up. */
+        restart_consumer();
+        if (turn == 0)
+            ack(take(3));
+        fail(turn % 3);
+    }
+    end();
+}
+
+static void an_item_that_keeps_crashing_does_not_join_other_items(void)
+{
+    put_items(1);
+    for (int i = 0; i < 3; i++)
+        crash_with(0, 1);
+    PUT(1, 8, 0);
+    restart_consumer();
+    const struct delivery healthy = take(1);
+    CHECK_EMPTY();
+    ack(healthy);
+    restart_consumer();
+    CHECK_EMPTY();
+    monotonic += 4 * SECOND + DUE_UNIT;
+    CHECK_EQ(take(0).attempts, 4);
+    end();
+}
+
+static void items_that_keep_failing_together_get_different_delays(void)
+{
+    enum { BATCH = 20 };
+    struct delivery batch[BATCH];
+    put_items(BATCH);
+    for (int attempt = 0; attempt < 3; attempt++) {
+        monotonic += 10 * SECOND;
+        for (uint32_t id = 0; id < BATCH; id++)
+            batch[id] = take(id);
+        for (uint32_t id = 0; id < BATCH; id++)
+            CHECK_STATUS(mpq_abandon(consumer, batch[id].seq, batch[id].token, MPQ_CAUSE_UNKNOWN,
+                                     &error),
+                         MPQ_OK, error);
+    }
+    uint64_t ns;
+    CHECK_STATUS(mpq_next_delay(consumer, &ns, &error), MPQ_OK, error);
+    CHECK(ns >= 2 * SECOND);
+    monotonic += ns;
+    CHECK_STATUS(try_take(&batch[0]), MPQ_OK, error);
+    CHECK_EMPTY();
     end();
 }
 
@@ -152,6 +209,9 @@ int main(void)
     RUN(an_item_that_keeps_crashing_the_consumer_goes_last);
     RUN(a_pass_delivers_every_ready_item_once);
     RUN(a_pass_delivers_an_item_that_crashed_the_consumer_only_once);
+    RUN(retries_keep_their_turns_across_restarts);
+    RUN(an_item_that_keeps_crashing_does_not_join_other_items);
+    RUN(items_that_keep_failing_together_get_different_delays);
     RUN(a_peek_looks_past_an_item_without_attempts_left);
     RUN(a_queue_without_backoff_keeps_strict_order);
     RUN(an_ordered_consumer_keeps_strict_order);
