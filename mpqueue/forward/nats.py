@@ -55,6 +55,7 @@ _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _TOO_FEW_SERVERS = (10005, 10023)
+_NOT_CLUSTERED = 10074
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 _NO_OFFSET: Offset = (0, 0)
 _FORBIDDEN = "permissions violation"
@@ -189,10 +190,11 @@ class NatsSubject:
                 raise SinkUnavailable(
                     f"no stream matches the subject {self._subject}; pass --create to create one"
                 ) from None
-            await self._create_stream()
+            await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
         found = await self._stream_info()
         config = found.config
-        if self._in_cluster() and config.num_replicas == 1 and not self._warned:
+        has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
+        if has_peers and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
                 f"{self.name}: the stream {self._stream} is stored on only one server of the "
@@ -228,29 +230,27 @@ class NatsSubject:
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
 
-    def _in_cluster(self) -> bool:
-        return bool(self._client._server_info.get("cluster"))
-
-    async def _create_stream(self) -> None:
-        replicas = 3 if self._in_cluster() else 1
+    async def _create_stream(self, replicas: int) -> None:
         config = api.StreamConfig(
             name=STREAM, subjects=["mpq.>"], discard=api.DiscardPolicy.NEW, num_replicas=replicas
         )
         try:
             await self._js.add_stream(config)
         except js_errors.APIError as error:
-            if error.err_code not in _TOO_FEW_SERVERS or replicas == 1:
+            if replicas > 1 and error.err_code in _TOO_FEW_SERVERS:
+                raise SinkUnavailable(
+                    f"cannot create the stream {STREAM} with 3 replicas ({error.description}); "
+                    "start three servers with JetStream, or create the stream yourself"
+                ) from error
+            if error.err_code != _NOT_CLUSTERED:
                 raise
-            raise SinkUnavailable(
-                f"cannot create the stream {STREAM} with 3 replicas ({error.description}); start "
-                "three servers with JetStream, or create the stream yourself"
-            ) from error
+            await self._create_stream(1)  # A single leaf node also has a cluster name.
         self._stream = STREAM
 
     async def _stream_info(self) -> Any:
         found = await self._js.stream_info(self._stream)
         # Without a leader, a replica responds with its own state, which may be out of date.
-        if found.config.num_replicas > 1 and not (found.cluster and found.cluster.leader):
+        if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
             raise SinkUnavailable(_NO_LEADER)
         return found
 
@@ -297,6 +297,11 @@ class NatsSubject:
             contiguous = max(contiguous, min(links))
         while contiguous in links:
             contiguous = links[contiguous]
+        if last is not None and self._offset(last) > contiguous and not self._readers_remove:
+            self._options.on_warning(
+                f"{self.name}: the stream lacks a message that precedes its message {last.seq}; "
+                "the missing items will be sent again and arrive out of order"
+            )
         return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:

@@ -163,6 +163,7 @@ def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
     missing = set(lossy.accepted) - set(stored)
     assert stored == [item for item in lossy.accepted if item not in missing]
     assert lossy.total("lost") == len(missing)
+    assert max(lossy.codes) == (5 if missing else 0)
     assert bool(missing) == bool(safe.total("resent")) == (not cluster.synchronous)
     print(
         f"{KILLS} kills; with retain: {len(safe.accepted)} items, {safe.total('resent')} resent; "

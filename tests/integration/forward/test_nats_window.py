@@ -86,9 +86,11 @@ def test_message_dropped_from_the_middle_of_a_batch_is_resent(
     sink._options = sink._options._replace(timeout_s=0.5)  # type: ignore[attr-defined]
     with pytest.raises(SinkUnavailable):
         Forwarder(q, sink, retry_timeout=0, on_warning=lambda text: None).run(once=True)
-    forwarder = Forwarder(q, open_sink(nats.url))
+    warnings: list[str] = []
+    forwarder = Forwarder(q, open_sink(nats.url, on_warning=warnings.append))
     forwarder.run(once=True)
     assert (forwarder.skipped, forwarder.sent) == (2, 4)
+    assert "arrive out of order" in warnings[0]
     assert {record.body for record in nats.stored(q.uuid)} == {b"%d" % n for n in range(9)}
 
 

@@ -181,6 +181,17 @@ def test_nats_server_without_jetstream_is_explained(refused: Refused) -> None:
         assert "check the URL's port" in refused(server.url.replace("nats:", "redis:"), 7)
 
 
+def test_stream_is_created_on_a_single_nats_leaf_node(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    class Leaf(Nats):
+        settings = f"leafnodes {{remotes: [{{url: 'nats://{CLOSED}'}}]}}"
+
+    for server in run_server("nats", Leaf):
+        assert "replica" not in forward_once(server.url, "--create")
+        assert bodies(server, q) == [b"item"]
+
+
 def test_forbidden_nats_subject_is_explained(refused: Refused) -> None:
     class Guarded(Nats):
         credentials = f"me:{PASSWORD}"
