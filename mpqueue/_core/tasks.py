@@ -327,7 +327,7 @@ class Tasks(FastTasks):
             self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
 
     def _leave_fast_path(self) -> None:
-        if self._nowait:
+        if self._nowait and not self._count:  # It is never open while an item is tracked here.
             with self._lock:
                 self._merge_fast_path()
 

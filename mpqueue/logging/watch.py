@@ -325,13 +325,12 @@ def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
 
     `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
     """
+    if isinstance(handler, logging.FileHandler):  # In other modes, emit() reopens the file.
+        return handler.stream is None and handler.mode == "w" and getattr(handler, "_closed", False)
     kind: Any = type(handler)
     if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:
         target = handler.target
         return target is None or (_has_discarded(target, record) and bool(target.filter(record)))
-    if isinstance(handler, logging.FileHandler):  # In other modes, emit() reopens the file.
-        closed = handler.stream is None and getattr(handler, "_closed", False)
-        return handler.mode == "w" and closed
     base = logging.handlers.SocketHandler
     if not isinstance(handler, base):
         return False

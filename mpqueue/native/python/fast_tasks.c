@@ -12,6 +12,7 @@
 
 struct tasks_object {
     PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is closed */
+    struct state *state; /* NULL until the fast path is first opened */
     PyObject *caller; /* the code object that may call get(), which is not a generator's */
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
@@ -213,7 +214,7 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
 static PyObject *tasks_open(PyObject *object, PyObject *args)
 {
     struct tasks_object *self = (struct tasks_object *)object;
-    struct state *state = state_of(Py_TYPE(object));
+    struct state *state = self->state ? self->state : (self->state = state_of(Py_TYPE(object)));
     PyObject *consumer, *caller, *nowait;
     unsigned long thread;
     if (!state || !PyArg_ParseTuple(args, "O!kOO:_open_fast_path", state->consumer_type, &consumer,
