@@ -21,9 +21,17 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._core.stdlib_compat import StdlibMixin
 from mpqueue._core.tasks import Tasks
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*unacked item")
+
+
+class General(mpqueue.Queue[Any]):
+    """A queue that never uses the fast path."""
+
+    get = vars(StdlibMixin)["get"]
+    task_done = vars(StdlibMixin)["task_done"]
 
 
 class Program:
@@ -178,16 +186,13 @@ def test_both_paths_agree(tmp_path: Path, codec: str | None, count: int) -> None
     options: Any = {"durability": "none", "segment_size": 1 << 16, "codec": codec, "backoff": ()}
     with (
         mpqueue.Queue(tmp_path / "fast", **options) as fast,
-        mpqueue.Queue(tmp_path / "general", **options) as general,
+        General(tmp_path / "general", **options) as general,
         ThreadPoolExecutor(1) as one,
         ThreadPoolExecutor(1) as two,
     ):
         fast._encode = general._encode = None
         for seed in range(count):
-            history = _run(fast, [one, two], seed)
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(Tasks, "_enter_fast_path", lambda self: None)
-                assert history == _run(general, [one, two], seed), f"seed {seed}"
+            assert _run(fast, [one, two], seed) == _run(general, [one, two], seed), f"seed {seed}"
 
 
 @pytest.mark.parametrize("nowait", [False, True])
@@ -207,9 +212,14 @@ def test_one_item_at_a_time_stays_on_the_fast_path(open_queue: OpenQueue, nowait
     assert len(q) == 1 and Tasks.__module__ not in called
 
 
-def test_an_item_delivered_during_decoding_is_tracked(open_queue: OpenQueue) -> None:
+@pytest.mark.parametrize("same_thread", [False, True])
+def test_an_item_delivered_during_decoding_is_tracked(
+    open_queue: OpenQueue, same_thread: bool
+) -> None:
     def decode(item: Any) -> bytes:
-        if item.body == b'"outer"':
+        if item.body == b'"outer"' and same_thread:
+            program.get()
+        elif item.body == b'"outer"':
             thread = threading.Thread(target=program.get)
             thread.start()
             thread.join()

@@ -96,6 +96,23 @@ def test_no_record_is_acked_before_it_is_flushed(open_queue: OpenQueue, route: s
     assert q.stats().dead_items == 0
 
 
+def test_an_earlier_record_that_is_passed_on_is_flushed(open_queue: OpenQueue) -> None:
+    class Late(Buffering):
+        """Passes on the first record while it handles the second, and ignores the second."""
+
+        def emit(self, record: logging.LogRecord) -> None:
+            if self.buffer:
+                self.flush()
+            else:
+                self.buffer.append(record)
+
+    q, last = open_queue(durability="none"), Buffering(random.Random(0), 0)
+    _fill(q, 2)
+    with QueueListener(q, Late(random.Random(0), 0, last)):
+        assert q.join(30)
+    assert last.written == [0]
+
+
 @pytest.mark.parametrize(("seconds", "flushes"), [(60, 6), (0, COUNT + 1)])
 def test_a_batch_is_limited_and_does_not_wait_for_records(
     open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, seconds: int, flushes: int
