@@ -35,6 +35,7 @@ PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
 PAUSE_MAX_S = 5.0
 BATCH_RECORDS = 256
 BATCH_S = 0.05
+_NO_HANDLERS: frozenset[int] = frozenset()
 _NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -180,7 +181,7 @@ class QueueListener(logging.handlers.QueueListener):
         """Handle at most one record. Return False if the thread must stop."""
         stopping = self._stopping.is_set()
         try:
-            item = self._next(0.0)
+            item = self._next(0.0) if self._is_greenlet else self._consumer.reserve(0)
             if item is None and self._batch:
                 return self._commit()
             if item is None and (not stopping or self._consumer.queue.stats().floor < self._limit):
@@ -189,7 +190,7 @@ class QueueListener(logging.handlers.QueueListener):
             return False
         except mpqueue.Corrupt as error:
             proceed = self._commit()
-            self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"), set())
+            self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"))
             return proceed
         if item is None:
             return not stopping
@@ -203,7 +204,7 @@ class QueueListener(logging.handlers.QueueListener):
         """Pass a record to the handlers. Return False if the thread must stop."""
         try:
             item.extend_lease(_LEASE_S)
-            attempt = self._write(item, set(), batch=True)
+            attempt = self._write(item, _NO_HANDLERS, True)
             if not (attempt.errors or attempt.buffered or self._batch or self._acks_wait):
                 item.ack()  # A batch would save nothing, and a crash would repeat more records.
                 self._previous_failed = False
@@ -258,7 +259,9 @@ class QueueListener(logging.handlers.QueueListener):
             seconds = 0
         return self._consumer.reserve(seconds)
 
-    def _retry(self, item: mpqueue.Item, written: set[int], errors: list[BaseException]) -> bool:
+    def _retry(
+        self, item: mpqueue.Item, written: frozenset[int], errors: list[BaseException]
+    ) -> bool:
         """Retry a record until it is settled. Returns False if the listener must stop first.
 
         `errors` are those of the first attempt, or empty if only the flush of the batch failed.
@@ -269,14 +272,16 @@ class QueueListener(logging.handlers.QueueListener):
             item.extend_lease(_LEASE_S)
             attempts += 1
             if attempts > 1 or not errors:
-                errors = self._write(item, written).errors
+                attempt = self._write(item, written)
+                errors, written = attempt.errors, attempt.written
             stopping = self._stopping.is_set()
             # While stopping, a record gets only one attempt. Do not dead-letter two records in a
             # row then, because an outage could otherwise dead-letter the whole backlog.
             exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
             if errors and exhausted and not self._is_outage(item, errors, written):
                 if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
-                    errors = self._write(item, written).errors
+                    attempt = self._write(item, written)
+                    errors, written = attempt.errors, attempt.written
                 if errors and self._dead_letter(item, errors[0]):
                     return True
             if not errors:
@@ -287,7 +292,9 @@ class QueueListener(logging.handlers.QueueListener):
                 return False
             self._stopping.wait(backoff.next())
 
-    def _write(self, item: mpqueue.Item, written: set[int], batch: bool = False) -> watch.Attempt:
+    def _write(
+        self, item: mpqueue.Item, written: frozenset[int], batch: bool = False
+    ) -> watch.Attempt:
         """Pass an item's record to the handlers. With `batch`, the caller must flush them."""
         attempt = watch.Attempt(written, batch)
         try:
@@ -299,7 +306,7 @@ class QueueListener(logging.handlers.QueueListener):
         return attempt
 
     def _is_outage(
-        self, item: mpqueue.Item, errors: list[BaseException], written: set[int]
+        self, item: mpqueue.Item, errors: list[BaseException], written: frozenset[int]
     ) -> bool:
         """Return whether a handler is at fault rather than the record.
 
@@ -313,7 +320,7 @@ class QueueListener(logging.handlers.QueueListener):
         probe = records.from_item(item)  # Keeps the fields that formatters and filters need.
         probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
         probe.exc_text = probe.stack_info = None
-        return any(map(_may_be_outage, self._emit(probe, set(written))))
+        return any(map(_may_be_outage, self._emit(probe, written)))
 
     def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
         """Dead-letter a record and report it. Returns False if the record is still in flight."""
@@ -335,16 +342,15 @@ class QueueListener(logging.handlers.QueueListener):
             f"`mpqueue dead show {self._consumer.queue.path}`"
         )
         notice = records.notice(logging.ERROR, text)
-        if self._emit(notice, set()) and logging.lastResort is not None:
+        if self._emit(notice) and logging.lastResort is not None:
             logging.lastResort.handle(notice)
         return True
 
-    def _emit(self, record: logging.LogRecord, written: set[int]) -> list[BaseException]:
-        """Pass a record to the handlers whose id() is not in `written`, and return the errors.
-
-        Each handler that succeeds is added to `written`.
-        """
-        attempt = watch.Attempt(written, batch=False)
+    def _emit(
+        self, record: logging.LogRecord, written: frozenset[int] = _NO_HANDLERS
+    ) -> list[BaseException]:
+        """Pass a record to the handlers whose id() is not in `written`, and return the errors."""
+        attempt = watch.Attempt(written)
         self._watch.run(self, record, attempt)
         return attempt.errors
 

@@ -42,7 +42,8 @@ _FIELDS: dict[str, tuple[type, ...]] = {
 """The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
 all other attributes of the record."""
 
-_ABSENT: dict[str, Any] = dict.fromkeys(_FIELDS)
+# The attributes of a decoded record. Copying this is faster than building a dict.
+_ABSENT: dict[str, Any] = dict.fromkeys([*_FIELDS, "msg", "args", "exc_info"])
 _COPIED = tuple(name for name in _FIELDS if name not in ("message", "exc_text", "stack_info"))
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_FIELDS, "asctime", "msg"}
 _CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
@@ -112,8 +113,8 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
 
 @functools.lru_cache(maxsize=64)
 def _check_types(types: tuple[type, ...]) -> None:
-    """Raise ValueError unless the types, in the order of `_FIELDS`, are those of a valid record."""
-    for (name, allowed), kind in zip(_FIELDS.items(), types, strict=True):
+    """Raise ValueError unless the types, in the order of `_ABSENT`, are those of a valid record."""
+    for (name, allowed), kind in zip(_FIELDS.items(), types, strict=False):
         if kind not in allowed:
             raise ValueError(f"{name} {'is missing' if kind is _NULL else 'has the wrong type'}")
 
@@ -175,8 +176,6 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
 def payload(item: Item[Any]) -> bytes:
     """Return the decoded body of an item, as JSON if it is not bytes. Raises CodecError."""
     value = item.value
-    if type(value) is bytes:
-        return value
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     return _encoder.encode(_safe(value, False)).encode("ascii")
@@ -191,7 +190,8 @@ def placeholder(item: Item, reason: str) -> logging.LogRecord:
 
 def from_item(item: Item) -> logging.LogRecord:
     """Return the item's log record, or a placeholder if the body is not a log record."""
-    body = payload(item)
+    value = item.value
+    body = value if type(value) is bytes else payload(item)
     try:
         return decode(body)
     except ValueError as error:

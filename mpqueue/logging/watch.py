@@ -57,23 +57,28 @@ class Attempt:
         "buffering",
         "created",
         "errors",
+        "failed",
         "nested",
-        "results",
-        "written",
+        "skipped",
+        "succeeded",
     )
 
-    def __init__(self, written: set[int], batch: bool) -> None:
-        # The handlers that have written and flushed the record. Those from an earlier attempt are
-        # skipped, and those that succeed now are added when this attempt ends.
-        self.written = written
+    def __init__(self, skipped: frozenset[int] = frozenset(), batch: bool = False) -> None:
+        self.skipped = skipped  # The handlers that wrote the record in an earlier attempt.
         self.batch = batch  # Whether flush() will be called for this attempt.
         # The handlers that accepted the record and await that call, each with the record.
         self.buffered: dict[int, tuple[Any, logging.LogRecord]] = {}
         self.created: float | None = None  # The creation time identifies copies of the record.
         self.errors: list[BaseException] = []
-        self.results: dict[int, bool] = {}  # Whether each flushed or failed handler succeeded.
+        self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
+        self.failed: tuple[int, ...] = ()
         self.nested = False  # Whether a handler is running.
         self.buffering = False  # Whether that handler may pass on earlier records of the batch.
+
+    @property
+    def written(self) -> frozenset[int]:
+        """The handlers that have written and flushed the record, now or earlier."""
+        return self.skipped | (set(self.succeeded) - set(self.failed))
 
     def check(self, owner: object, name: str, result: object) -> None:
         """Record an error if a method returned a coroutine instead of writing."""
@@ -130,7 +135,9 @@ class Watch:
 
     def run(self, listener: Any, record: logging.LogRecord, attempt: Attempt) -> None:
         """Call `listener.handle(record)`, and store the outcome in `attempt`."""
-        self._refresh(listener.handlers)
+        newest = logging._handlerList[-1:]  # type: ignore[attr-defined]
+        if newest != self._newest or listener.handlers is not self._handlers:
+            self._refresh(listener.handlers)
         attempt.created = record.created
         thread = threading.get_ident()
         _attempts[thread] = attempt
@@ -141,19 +148,14 @@ class Watch:
             attempt.errors.append(error)
         finally:
             _attempts.pop(thread, None)
-        for key, succeeded in attempt.results.items():
-            if succeeded:
-                attempt.written.add(key)
-            else:
-                attempt.buffered.pop(key, None)
         if attempt.errors:
             _refuse_asynchronous(attempt)
+            for key in attempt.failed:
+                attempt.buffered.pop(key, None)
 
     def _refresh(self, handlers: Iterable[object]) -> None:
-        """Watch the current handlers of the process, if any were created since the last call."""
+        """Watch the current handlers of the process."""
         registered = logging._handlerList  # type: ignore[attr-defined]
-        if registered[-1:] == self._newest and handlers is self._handlers:
-            return
         self._newest, self._handlers = registered[-1:], handlers
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
         loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
@@ -206,7 +208,7 @@ def flush(attempts: list[Attempt]) -> set[int]:
     handlers = {key: value for attempt in attempts for key, value in attempt.buffered.items()}
     flushed, thread = set(), threading.get_ident()
     for key, (handler, record) in handlers.items():
-        attempt = _attempts[thread] = Attempt(set(), batch=False)
+        attempt = _attempts[thread] = Attempt()
         attempt.buffering = True
         try:
             attempt.check(handler, "flush", handler.flush())
@@ -216,7 +218,7 @@ def flush(attempts: list[Attempt]) -> set[int]:
             _attempts.pop(thread, None)
         _refuse_asynchronous(attempt)
         # A handler that failed on the last record may have discarded its whole buffer.
-        if not attempt.errors and attempts[-1].results.get(key, True):
+        if not attempt.errors and key not in attempts[-1].failed:
             flushed.add(key)
     return flushed
 
@@ -259,7 +261,7 @@ def _handle(
     key, is_current = id(handler), getattr(record, "created", None) == attempt.created
     if not (is_current or attempt.buffering):
         return method(record)
-    if is_current and key in attempt.written:
+    if is_current and key in attempt.skipped:
         return True
     # A nested handler is flushed now, because a retry would skip the handler that leads to it.
     defer = policy == "batch" and attempt.batch and not attempt.nested
@@ -278,11 +280,11 @@ def _handle(
     finally:
         attempt.nested, attempt.buffering = outer
     if len(attempt.errors) > before:
-        attempt.results[key] = False
+        attempt.failed += (key,)
     elif defer:
         attempt.buffered[key] = handler, record
     elif is_current:
-        attempt.results.setdefault(key, True)
+        attempt.succeeded += (key,)
     return emitted
 
 
