@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from threading import get_ident
 from types import CodeType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
 from mpqueue._util.control_flow import ControlFlow
@@ -27,6 +27,8 @@ class Unwinding(NamedTuple):
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
 # For each asyncio task, how often it was canceled, and the cancellation still in effect, if any.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
+# The canceled task, for the threads that inherit its context through asyncio.to_thread().
+_canceled_task: ContextVar[ref[Any] | None] = ContextVar("mpqueue_canceled_task", default=None)
 
 
 def current() -> Unwinding | None:
@@ -57,7 +59,9 @@ def _cancellation() -> Unwinding | None:
     A worker may catch CancelledError to leave its loop, and a done callback never sees it.
     """
     if (loop := running_loop()) is None:
-        return None
+        # Since Python 3.14, `await to_thread(q.get)` does not suspend the task if get() is quick.
+        task = (reference := _canceled_task.get()) and reference()
+        return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
     task = asyncio.current_task(loop)
     if task is None:
@@ -68,6 +72,7 @@ def _cancellation() -> Unwinding | None:
     if requests > known:
         found = Unwinding(asyncio.CancelledError(), get_ident())
         _cancellations[task] = requests, found
+        _canceled_task.set(ref(task))
         # If the task continues after its next suspension, it has recovered from the cancellation.
         loop.call_soon(_cancellations.__setitem__, task, (requests, None))
     return found

@@ -223,7 +223,10 @@ class StoreItem(Generic[T]):
         if getattr(self, "_settled", True):
             return
         consumer = self._consumer
-        if consumer.closed or consumer.queue._closed or not consumer._has(self):
+        try:
+            if consumer.closed or consumer.queue._closed or not consumer._has(self):
+                return
+        except ReferenceError:  # The interpreter is exiting and has already freed the queue.
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
         consumer._abandon(self)
