@@ -34,6 +34,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_teardown() -> None:
+    """On free-threaded Python, the thread tests prove nothing once an import enables the GIL."""
+    assert "t" not in sys.abiflags or not sys._is_gil_enabled(), "an import has enabled the GIL"
+
+
 def roll_back(copy: Path, queue: Path) -> None:
     """Restore a copy undetectably, as the rollback of a filesystem snapshot does."""
     shutil.copytree(copy, queue, dirs_exist_ok=True)

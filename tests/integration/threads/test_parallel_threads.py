@@ -20,12 +20,11 @@ THREADS = 4
 
 @pytest.fixture(autouse=True)
 def _interleave_threads() -> Iterator[None]:
-    """Switch threads often if there is a GIL. Otherwise, check that the GIL stays disabled."""
+    """Switch threads often if there is a GIL."""
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
     sys.setswitchinterval(interval)
-    assert not FREE_THREADED or not sys._is_gil_enabled()
 
 
 def run_together(*functions: Callable[[], object]) -> None:

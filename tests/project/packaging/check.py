@@ -3,6 +3,7 @@
 Usage: python tests/project/packaging/check.py OUT [PYTHON ...]
 
 If OUT contains no wheel, both distributions are built there, which requires the `build` package.
+The `scikit-build-core` package is always required.
 For each PYTHON (default: this interpreter), the wheel is installed in a new virtual environment
 with no build tools on PATH. Then smoke.py runs there without any environment variables.
 """
@@ -44,6 +45,22 @@ def check_contents(sdist: Path, wheel: Path) -> None:
     assert not sources, f"the wheel contains C sources: {sources}"
 
 
+def check_other_systems_are_refused() -> None:
+    """Check that the first build step on macOS and Windows stops with a pointer to the guide."""
+    for system in ("darwin", "win32"):
+        script = (
+            "import sys, sysconfig; from scikit_build_core import build; "
+            f"sysconfig.get_config_vars(); sys.platform = {system!r}; "
+            "build.prepare_metadata_for_build_wheel(sys.argv[1])"
+        )
+        with tempfile.TemporaryDirectory() as out:
+            command = [sys.executable, "-c", script, out]
+            done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        page = "docs/howto/deployment.md"
+        assert done.returncode != 0 and page in done.stdout + done.stderr, done
+        assert (ROOT / page).exists()
+
+
 def install_and_smoke(python: str, wheel: Path) -> None:
     """Install the wheel in a new virtual environment without build tools and run smoke.py."""
     with tempfile.TemporaryDirectory() as directory:
@@ -75,6 +92,7 @@ def main() -> None:
         subprocess.run(front_end, check=True, stdout=subprocess.DEVNULL)
     sdist, wheel = only(out, "*.tar.gz"), only(out, "*.whl")  # The wheel is built from the sdist.
     check_contents(sdist, wheel)
+    check_other_systems_are_refused()
     for python in pythons:
         install_and_smoke(python, wheel)
     print(f"packaging ok: {sdist.name}, {wheel.name}")
