@@ -156,11 +156,15 @@ async def main():
             {leave}
         status = os.waitpid(pid, 0)[1]
         print(os.waitstatus_to_exitcode(status), flush=True)
-        os._exit(0)  # Skip cleanup, because the child's loop shutdown changed the shared selector.
-try:
-    asyncio.run(main())
-except Oops:
-    sys.exit(7)
+
+async def run():  # Since Python 3.14, an event loop cannot finish a task in a forked child.
+    try:
+        await main()
+    except SystemExit as error:
+        os._exit(error.code)
+    except Oops:
+        os._exit(7)
+asyncio.run(run())
 """
     expected = "0\n" if leave == "sys.exit(0)" else "7\n"
     assert run_python(_PRELUDE + script, spool) == expected
