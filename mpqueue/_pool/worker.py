@@ -11,6 +11,7 @@ import time
 from typing import Any
 
 from mpqueue._core.consumer import Item
+from mpqueue._native import pidfd_open
 from mpqueue._pool import handler, output
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
@@ -37,8 +38,8 @@ class Worker(Child):
         # Detect the worker's exit with a pidfd, which needs Linux 5.3. The fallback, the sentinel
         # pipe of multiprocessing, misses the exit while a subprocess of a job keeps that pipe open.
         try:
-            self.exit_descriptor = os.pidfd_open(self.pid)
-        except (AttributeError, OSError):
+            self.exit_descriptor = pidfd_open(self.pid)
+        except OSError:
             self.exit_descriptor = os.dup(self._process.sentinel)
         self._exited = False
         self.ready = False

@@ -1,7 +1,7 @@
 /* kernel.h - The parts of the Linux system call interface that some C libraries do not declare.
  *
  * The kernel's own headers are an optional package on musl systems, and they conflict with the
- * headers of some C library versions. These definitions are the same on all 64-bit Linux systems.
+ * headers of some C library versions. These definitions are the same on x86-64 and AArch64.
  */
 #ifndef MPQ_BASE_KERNEL_H
 #define MPQ_BASE_KERNEL_H
@@ -9,6 +9,7 @@
 #include <stdint.h>
 #include <sys/ioctl.h>
 
+#define MPQ_SYS_PIDFD_OPEN 434
 #define MPQ_FUTEX_WAIT 0
 #define MPQ_FUTEX_WAKE 1
 #define MPQ_RENAME_NOREPLACE 1

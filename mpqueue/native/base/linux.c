@@ -69,6 +69,11 @@ void mpq_process_name(mpq_io *io, char name[16])
     io->close(io, fd);
 }
 
+int mpq_pidfd_open(int pid)
+{
+    return (int)syscall(MPQ_SYS_PIDFD_OPEN, pid, 0);
+}
+
 /* ---- filesystems */
 
 struct filesystem {

@@ -91,6 +91,8 @@ const char *mpq_status_name(mpq_status status);
 const char *mpq_full_reason_name(uint32_t reason); /* "capacity", "bytes", "ring", ... */
 uint64_t mpq_monotonic_ns(void);
 uint64_t mpq_wall_ns(void);
+/* Returns a descriptor that becomes readable when the process exits, or -1 with errno set. */
+int mpq_pidfd_open(int pid);
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed);
 /* Copies and hashes in one pass. The hash matches the copy even if the source is being modified. */
 uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed);

@@ -85,6 +85,15 @@ static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(
     return PyLong_FromLong(current_pid());
 }
 
+static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    int pid;
+    if (!PyArg_ParseTuple(args, "i:pidfd_open", &pid))
+        return NULL;
+    const int fd = mpq_pidfd_open(pid);
+    return fd >= 0 ? PyLong_FromLong(fd) : PyErr_SetFromErrno(PyExc_OSError);
+}
+
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
      "Delete the queue at a path and return the name of its semaphore."},
@@ -105,6 +114,8 @@ static PyMethodDef functions[] = {
      "Raise OSError unless a named semaphore can be opened."},
     {"unlink_semaphore", module_unlink_semaphore, METH_VARARGS, "Remove a named semaphore."},
     {"getpid", module_getpid, METH_NOARGS, "Return the process ID without a system call."},
+    {"pidfd_open", module_pidfd_open, METH_VARARGS,
+     "Like os.pidfd_open(), which some builds of Python lack, such as those of conda-forge."},
     {"xxh64", module_xxh64, METH_VARARGS,
      "Return the XXH64 hash of data, with an optional seed. The file format uses this hash."},
     {NULL, NULL, 0, NULL},
