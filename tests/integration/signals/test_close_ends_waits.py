@@ -57,7 +57,7 @@ class Blocked:
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
         task = Path(f"/proc/self/task/{self._thread.native_id}/stat")
-        while polls and task.read_text().split()[2] != "S":
+        while polls and task.read_text().rpartition(")")[2].split()[0] != "S":
             pass
         while not polls and q.stats().waits < waits + 2:
             assert self._thread.is_alive(), self.outcome
