@@ -37,8 +37,9 @@ class General(mpqueue.Queue[Any]):
 class Program:
     """The steps of a random program. Every get() outside a generator has the same caller."""
 
-    def __init__(self, q: mpqueue.Queue[Any]) -> None:
+    def __init__(self, q: mpqueue.Queue[Any], other: Any = None) -> None:
         self.q = q
+        self.other = other  # An executor whose thread runs no steps itself.
         self.values: list[Any] = []
 
     def get(self, nowait: bool = False, timeout: Any = 0) -> Any:
@@ -60,8 +61,7 @@ class Program:
         self.values.pop()
 
     def done_elsewhere(self) -> None:
-        with ThreadPoolExecutor(1) as other:
-            other.submit(self.done).result()
+        self.other.submit(self.done).result()
 
     def done_value(self) -> None:
         self.q.task_done(self.values.pop())
@@ -122,8 +122,7 @@ class Program:
     def done_after_failed_get(self) -> None:
         """Finish the item of another thread, which is an error only if the last get() raised."""
         _outcome(self.undecodable)
-        with ThreadPoolExecutor(1) as other:
-            other.submit(self.get).result()
+        self.other.submit(self.get).result()
         self.done()
 
     def _discard(self) -> None:
@@ -159,7 +158,7 @@ def _outcome(step: Callable[[], Any]) -> Any:
 
 def _run(q: mpqueue.Queue[Any], threads: list[ThreadPoolExecutor], seed: int) -> list[Any]:
     """Run one program with a new consumer, and return everything that it can observe."""
-    rng, history, program = random.Random(seed), [], Program(q)
+    rng, history, program = random.Random(seed), [], Program(q, threads[2])
     q.put_many([b"[%d]" % number for number in range(10)])
     # The first cycle opens the fast path. The seed then selects each step in turn, both with and
     # without an unfinished item.
@@ -189,10 +188,12 @@ def test_both_paths_agree(tmp_path: Path, codec: str | None, count: int) -> None
         General(tmp_path / "general", **options) as general,
         ThreadPoolExecutor(1) as one,
         ThreadPoolExecutor(1) as two,
+        ThreadPoolExecutor(1) as three,
     ):
         fast._encode = general._encode = None
+        threads = [one, two, three]
         for seed in range(count):
-            assert _run(fast, [one, two], seed) == _run(general, [one, two], seed), f"seed {seed}"
+            assert _run(fast, threads, seed) == _run(general, threads, seed), f"seed {seed}"
 
 
 @pytest.mark.parametrize("nowait", [False, True])
