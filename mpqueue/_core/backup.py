@@ -42,7 +42,7 @@ from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import SEGMENT_NAME, open_file, read_file, read_meta, xxh64
-from mpqueue.reader.segment import SegmentFile, list_segments
+from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 
 CHUNK = 1 << 20
 TRIES = 1000
@@ -68,7 +68,8 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
                 (directory / DIRECTORY).mkdir()
                 letters.write(directory / DIRECTORY, False)
             snapshot.write(directory, True)
-            size = sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())
+            files = filter(Path.is_file, directory.rglob("*"))
+            size = sum(allocated_bytes(file.stat()) for file in files)
             _publish(directory, target, snapshot.owner)
             _sync(target.parent)
     return Backup(
@@ -206,20 +207,24 @@ class _Snapshot:
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
         acks = Acks(self._control, None)
+        window, _ = layout.position_parts(acks.window_position)
         counted = acks.unmarked_attempts().items()
         attempts = {seq: number for seq, number in counted if number and not acks.passed(seq)}
         for index, (generation, descriptor) in enumerate(sorted(self._files.items())):
             progress.report("Copying segments", index, len(self._files))
             size = os.fstat(descriptor).st_size
             with self._file(target / layout.segment_name(generation)) as out:
-                # Allocate the whole file, or later puts into it could fail on a full disk.
-                os.posix_fallocate(out, 0, size)
-                _copy(descriptor, out, min(size, offset) if generation == last else size)
+                if generation < window and self._is_trimmed(generation):
+                    _copy_sparse(descriptor, out, size)
+                else:
+                    # Allocate the whole file, or later puts into it could fail on a full disk.
+                    os.posix_fallocate(out, 0, size)
+                    _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
                 # Erase the durable watermarks, which may cover items that are not in the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
-                if generation >= layout.position_parts(acks.window_position)[0]:
+                if generation >= window:
                     self._clear_detached(generation, out)
                     if attempts:
                         self._mark_attempts(target, generation, out, attempts)
@@ -357,10 +362,24 @@ def _open_locked(path: Path) -> int | None:
     return descriptor
 
 
-def _copy(source: int, target: int, size: int) -> None:
-    at = 0
-    while at < size and (part := os.pread(source, min(CHUNK, size - at), at)):
+def _copy(source: int, target: int, at: int, end: int) -> None:
+    while at < end and (part := os.pread(source, min(CHUNK, end - at), at)):
         at += os.pwrite(target, part, at)
+
+
+def _copy_sparse(source: int, target: int, size: int) -> None:
+    """Copy a file without allocating disk space for its holes."""
+    os.ftruncate(target, size)
+    end = 0
+    while end < size:
+        try:
+            start = os.lseek(source, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # The rest of the file is a hole.
+                return
+            raise
+        end = os.lseek(source, start, os.SEEK_HOLE)
+        _copy(source, target, start, end)
 
 
 @contextlib.contextmanager

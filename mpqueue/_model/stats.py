@@ -256,7 +256,7 @@ class Backup:
         path: The directory of the copy.
         items: The number of unacked items in the copy.
         dead_letters: The number of dead letters in the copy.
-        disk_bytes: The total size of the copied files.
+        disk_bytes: The total size of the copied files, without their holes.
     """
 
     __module__ = "mpqueue"

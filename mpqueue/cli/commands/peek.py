@@ -1,4 +1,4 @@
-"""`mpqueue peek`: show the next items by reading the files, without becoming the consumer."""
+"""`mpqueue peek`: list items by sequence number, which can differ from the order of delivery."""
 
 from __future__ import annotations
 

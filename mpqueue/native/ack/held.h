@@ -6,6 +6,9 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
+/* Which series of settled frames in a trimmed segment are known to have no disk blocks. */
+enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
+
 struct mpq_held_segment { /* a segment that has marks */
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
@@ -21,6 +24,7 @@ struct mpq_held_segment { /* a segment that has marks */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 */
     uint64_t trimmed_bytes; /* as in the roll record; see trim.c */
+    enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
 };
 
@@ -44,7 +48,8 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
     return segment->bytes + (uint64_t)segment->items * 64;
 }
 
-/* Returns true if detached segments take up too much space, and this one is at most half full. */
+/* Returns true if detached segments take up too much space, and this one is at most half full.
+ * Also returns true for a trimmed segment that still has blocks that should be released. */
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 

@@ -154,6 +154,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
+        /* A crash can interrupt trimming, and a copy of the file may have lost its holes. */
+        if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
+            segment->holes = MPQ_HOLES_LARGE;
         if (read_marks && segment->mapping != NULL) {
             status = load_segment(consumer, segment, &next_seq, error);
             mpq_release_pages(queue->io, segment->mapping->base, segment->mapping->bytes);

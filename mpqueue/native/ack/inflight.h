@@ -83,7 +83,7 @@ struct mpq_consumer {
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
-    bool compacting; /* A thread is moving items out of a sparse segment. */
+    bool compacting; /* A thread is moving items out of a half-empty segment. */
     uint64_t compacted; /* the capacity of the batches that were moved since the last delivery */
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */

@@ -8,8 +8,9 @@
  * I1. A frame becomes part of a hole only if both cursor slots show that it is settled.
  * I2. The state word of a hole is durable before its blocks are released, so no reader ever takes
  *     the zeros for corruption.
- * I3. No hole is made if a zero-copy view, a backup or a hard link may need the settled frames, or
- *     if the segment is corrupt. The segment still counts as trimmed, so puts are not blocked.
+ * I3. No hole is made while a zero-copy view, a backup or a hard link may need the settled frames.
+ *     The segment then keeps its share of max_segments, and each reclamation tries again. A corrupt
+ *     segment gets no holes either, but counts as trimmed.
  * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file too
  *     late can therefore tell that it was trimmed. */
 #include "ack/trim.h"
@@ -82,7 +83,8 @@ static bool is_private(const struct trim *trim)
     return result;
 }
 
-/* Trims the segment of which `segment` is a snapshot. Returns its new trimmed_bytes. */
+/* Trims the segment of which `segment` is a snapshot. Returns its new trimmed_bytes, or 0 if the
+ * attempt must be repeated later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {
     struct mpq_queue *queue = trim->queue;
@@ -92,16 +94,19 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
         found.bytes += iter.frame.extent;
     const bool intact = iter.corrupt_to == 0 && found.items >= segment->items;
     const uint64_t bytes = mpq_held_weight(intact ? &found : segment);
-    const bool holes =
-        mpq_roll_set_trimmed(queue, trim->mapping, bytes) && intact && is_private(trim);
-    if (holes)
+    const bool holes = mpq_roll_set_trimmed(queue, trim->mapping, bytes) && intact;
+    bool shared = holes && !is_private(trim);
+    if (holes && !shared)
         visit_holes(trim, mark_hole);
-    if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0)
+    if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
-    else if (holes && is_private(trim)) /* A new backup may have copied the old state words. */
-        visit_holes(trim, release_hole);
+    } else if (holes && !shared) {
+        shared = !is_private(trim); /* A new backup may have copied the old state words. */
+        if (!shared)
+            visit_holes(trim, release_hole);
+    }
     mpq_release_pages(queue->io, trim->mapping->base, trim->mapping->bytes);
-    return bytes;
+    return shared ? 0 : bytes;
 }
 
 /* Copies the record of the next segment to trim into *segment. Returns false if there is none. */
@@ -130,16 +135,24 @@ void mpq_trim(struct mpq_consumer *consumer)
     struct mpq_held_segment segment = {0};
     struct mpq_error error;
     uint64_t min_hole;
-    /* Save the deduplication keys before discarding the frames that contain them. */
     while (mpq_load(queue->control->poison_errno) == 0 &&
-           next_to_trim(consumer, &segment, &min_hole) && mpq_dedup_save(queue, &error) == MPQ_OK) {
+           next_to_trim(consumer, &segment, &min_hole)) {
         /* Only reclamation removes a record, so the mapping stays valid without the mutex. */
         const struct trim trim = {
             queue, segment.mapping,
             mpq_min64(consumer->slot_settled_marks[0], consumer->slot_settled_marks[1]), min_hole};
+        if (!is_private(&trim))
+            continue;
+        /* Save the deduplication keys before discarding the frames that contain them. */
+        if (mpq_dedup_save(queue, &error) != MPQ_OK)
+            return;
         const uint64_t bytes = trim_segment(&trim, &segment);
+        if (bytes == 0)
+            continue;
         mpq_mutex_lock(&consumer->mutex);
-        mpq_held_segment(consumer, segment.generation)->trimmed_bytes = bytes;
+        struct mpq_held_segment *record = mpq_held_segment(consumer, segment.generation);
+        record->trimmed_bytes = bytes;
+        record->holes = min_hole == MPQ_PAGE ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE;
         mpq_mutex_unlock(&consumer->mutex);
     }
 }

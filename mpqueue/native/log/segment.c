@@ -149,6 +149,15 @@ bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, 
     return true;
 }
 
+bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation)
+{
+    char name[MPQ_NAME_MAX];
+    struct stat now;
+    mpq_segment_name(generation, name);
+    return queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0 && S_ISREG(now.st_mode) &&
+           (uint64_t)now.st_blocks * 512 < (uint64_t)now.st_size;
+}
+
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation)
 {
     mpq_io *io = queue->io;
@@ -455,7 +464,7 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if segment `generation` may receive copies of items. Copies may use two segments
- * more than producers. One is enough to compact any sparse segment, but a crash can leave the first
+ * more than producers. One is enough to compact a half-empty segment, but a crash can leave the first
  * spare segment partly unused. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {

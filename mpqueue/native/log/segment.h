@@ -48,6 +48,9 @@ bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
 /* Stores trimmed_bytes in the roll record. Returns false if the record is unreadable. */
 bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
 
+/* Returns true if the segment's file has fewer disk blocks than its size requires. */
+bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
+
 /* Returns trimmed_bytes from the roll record, or 0 if that is unreadable. The file is not mapped,
  * because reading a hole through a mapping can raise SIGBUS. */
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);

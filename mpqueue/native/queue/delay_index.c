@@ -26,6 +26,7 @@ struct delayed_frame {
 struct mpq_delay_index {
     uint64_t epoch, holder, consumer_opens; /* The index is valid while these stay the same. */
     struct mpq_generations files; /* lists the detached segments, if there is no consumer */
+    struct mpq_generations present; /* all segment files; valid if the pass has `listed` set */
     uint64_t indexed; /* the position up to which the frames have been read */
     uint64_t ready_from;
     struct delayed_frame *frames; /* in position order; those before `first` are obsolete */
@@ -39,6 +40,7 @@ struct pass {
     const struct mpq_consumer_snapshot *consumer;
     struct mpq_delay_index *index;
     uint64_t now, ready_since;
+    bool listed;
 };
 
 /* ---- reading frames */
@@ -61,6 +63,24 @@ static uint64_t next_generation(const struct pass *pass, uint64_t generation)
     return mpq_max64(generation, oldest);
 }
 
+/* Returns the position of the first segment file after `generation`, or UINT64_MAX if there is
+ * none. A corrupt control file can name any number of missing segments, so they are not tried one
+ * by one. */
+static uint64_t skip_missing(struct pass *pass, uint64_t generation)
+{
+    struct mpq_generations *present = &pass->index->present;
+    if (!pass->listed) {
+        pass->queue->io->free(pass->queue->io, present->list);
+        *present = (struct mpq_generations){0};
+        (void)mpq_generations_list(pass->queue, present, NULL);
+        pass->listed = true;
+    }
+    for (uint32_t i = 0; i < present->count; i++)
+        if (present->list[i] > generation)
+            return MPQ_POSITION(present->list[i], 0);
+    return UINT64_MAX;
+}
+
 /* Calls `visit` for the unsettled frames from `position` up to `end`, until it returns false.
  * Returns the position at which the pass stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
@@ -77,7 +97,9 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
         while (iter.segment != NULL && mpq_frame_next(pass->queue, &iter))
             if (is_unsettled(pass, &iter.frame) && !visit(pass, &iter))
                 return MPQ_POSITION(generation, iter.offset);
-        position = mpq_min64(MPQ_POSITION(generation + 1, 0), end);
+        const bool missing = iter.segment == NULL && position < end;
+        position = mpq_min64(
+            missing ? skip_missing(pass, generation) : MPQ_POSITION(generation + 1, 0), end);
     }
     return position;
 }
@@ -123,6 +145,7 @@ static bool skip_if_delayed(struct pass *pass, const struct mpq_frame_iter *iter
 static void clear(mpq_io *io, struct mpq_delay_index *index)
 {
     io->free(io, index->files.list);
+    io->free(io, index->present.list);
     io->free(io, index->frames);
     *index = (struct mpq_delay_index){.next_due = UINT64_MAX};
 }
@@ -216,7 +239,7 @@ struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
     mpq_guarded_lock(queue);
     if (queue->delay_index == NULL)
         queue->delay_index = io->alloc(io, sizeof *queue->delay_index);
-    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0};
+    struct pass pass = {queue, consumer, queue->delay_index, io->wall_ns(io), 0, false};
     if (pass.index != NULL && validate(&pass, holder)) {
         summary.delayed = summarize(&pass, holder);
         summary.ready_since = pass.ready_since;

@@ -2,7 +2,7 @@
  *
  * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments or
  * the disk, producers find the queue full although it contains little data. The consumer then moves
- * the items of the sparsest segment to the tail, as in requeue.c, one batch at a time. Delivery
+ * the items of the emptiest segment to the tail, as in requeue.c, one batch at a time. Delivery
  * never depends on compaction. Segments that it cannot free are trimmed (ack/trim.c).
  *
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
@@ -32,7 +32,7 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     if (MPQ_LIKELY(4 * (uint64_t)consumer->held.count < limit && !consumer->held.disk_short))
         return NULL;
-    const struct mpq_held_segment *sparsest = NULL;
+    const struct mpq_held_segment *emptiest = NULL;
     uint64_t detached = 0;
     for (uint32_t i = 0; i < consumer->held.count; i++) {
         const struct mpq_held_segment *segment = &consumer->held.segments[i];
@@ -42,12 +42,12 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
         detached++;
         if (segment->active == 0 && segment->mapping != NULL &&
             2 * mpq_held_weight(segment) <= queue->segment_size - MPQ_SEGMENT_FIRST &&
-            (sparsest == NULL || mpq_held_weight(segment) < mpq_held_weight(sparsest)))
-            sparsest = segment;
+            (emptiest == NULL || mpq_held_weight(segment) < mpq_held_weight(emptiest)))
+            emptiest = segment;
     }
     const uint64_t ring = MPQ_POSITION_GEN(mpq_tail_position(queue->control)) + 1 - oldest;
     const bool ring_short = 4 * (ring + detached) >= 3 * limit && 4 * detached >= limit;
-    return ring_short || consumer->held.disk_short ? sparsest : NULL;
+    return ring_short || consumer->held.disk_short ? emptiest : NULL;
 }
 
 /* Returns true if the tail's segment was made for an item larger than segment_size, and the ack
