@@ -25,8 +25,7 @@ T = TypeVar("T", default=bytes)
 __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 
 _CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
-# How long drain() waits for an unfinished put, or for an item that is retried in isolation.
-_DRAIN_TIMEOUT_S = 1.0
+_DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
 
 
@@ -157,13 +156,16 @@ class _Drain(_Follow[T]):
     def _reserve(self) -> Item[T] | None:
         deadline = None
         while True:
-            found, self._first, incomplete = self._consumer._reserve_range(self._first, self._end)
+            found, self._first, incomplete, isolating = self._consumer._reserve_range(
+                self._first, self._end
+            )
             item: Item[T] | None = found
-            if item is not None or not incomplete:
+            if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
-            if time.monotonic() >= deadline:
-                return None
+            if not isolating:  # Isolation has its own time limit.
+                deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
+                if time.monotonic() >= deadline:
+                    return None
             time.sleep(_DRAIN_POLL_S)
 
 
@@ -191,7 +193,7 @@ class IterationMixin(Generic[T]):
         def close(self) -> None: ...
         def _at_end(self) -> bool: ...
         def _end_seq(self) -> int: ...
-        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, int, bool]: ...
+        def _reserve_range(self, first: int, end: int, /) -> tuple[Any, int, bool, bool]: ...
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.follow()
@@ -221,7 +223,8 @@ class IterationMixin(Generic[T]):
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
         become due during the pass may be left too. The pass waits up to one second for a producer
-        that is in the middle of a put.
+        that is in the middle of a put, and up to 10 seconds for each suspect that is retried in
+        isolation.
 
         Args:
             ack: See follow().

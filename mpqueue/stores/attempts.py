@@ -17,6 +17,7 @@ from mpqueue._model import extension, layout
 from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
 
+SEPARATE_FROM = 3  # From this attempt on, items that fail together get different delays.
 _UNCONFIRMED = 1 << 31  # A flag in the stored count.
 
 
@@ -62,3 +63,8 @@ def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
         return 0.0
     step = queue.backoff[min(attempts, len(queue.backoff)) - 1]
     return step * (1 - queue.backoff_jitter * random.random())
+
+
+def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
+    """Like `backoff`, for an item that may have failed because of another item in flight."""
+    return backoff(queue, attempts) * (random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 1)

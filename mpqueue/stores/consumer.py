@@ -60,13 +60,17 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if item is not None or not self._wait_for_more(deadline):
                 return item
 
-    def _reserve_range(self, first: int, end: int, /) -> tuple[StoreItem[T] | None, int, bool]:
-        item = self._deliver_one(self._next(deliver=True, seqs=range(first, end)))
-        if item is not None:
-            return item, max(first, item.seq + 1), False
-        with self._lock:
-            more = bool(self._returned) or self._cursor < end
-            return None, first, more and self._isolation.blocks()
+    def _reserve_range(
+        self, first: int, end: int, /
+    ) -> tuple[StoreItem[T] | None, int, bool, bool]:
+        with self._reserve_lock:
+            item = self._next(deliver=True, seqs=range(first, end))
+            with self._lock:
+                more = bool(self._returned) or self._cursor < end
+                isolating = more and self._isolation.refused and not self.queue._immediate_shutdown
+        if item is None:
+            return None, first, False, isolating
+        return self._deliver_one(item), max(first, item.seq + 1), False, False
 
     def _end_seq(self) -> int:
         with self._lock:
@@ -130,11 +134,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._check()
                     if self.queue._immediate_shutdown or (deliver and not self._isolation.resume()):
                         return None
+                    unread = self._cursor
                     if (seq := self._pop_ready(seqs)) is None:
                         return None
                     delivery = self._in_flight[seq] = Delivery()
                 try:
-                    item = self._read(seq, delivery, deliver)
+                    item = self._read(seq, delivery, deliver, inherited=seq >= unread)
                 except BaseException:
                     with self._lock:
                         if self._in_flight.get(seq) is delivery:
@@ -143,8 +148,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if item is not None:
                     return item
 
-    def _read(self, seq: int, delivery: Delivery, deliver: bool) -> StoreItem[T] | None:
-        """Read a reserved item. Return None if it is missing or cannot be delivered."""
+    def _read(
+        self, seq: int, delivery: Delivery, deliver: bool, *, inherited: bool
+    ) -> StoreItem[T] | None:
+        """Read a reserved item. Return None if it is missing or cannot be delivered.
+
+        `inherited` is true if this consumer has not read the item before.
+        """
         queue = self.queue
         value = queue.store.get(key_of(queue._prefix, seq))
         if value is None:
@@ -158,6 +168,16 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 return None
         elif attempts.exhausted(queue, before):
             self._retire(StoreItem(self, seq, entry, before, delivery))
+            return None
+        elif (
+            inherited
+            and attempts.failed_repeatedly(queue, before)
+            and (due := entries.due_of(value))
+        ):
+            with self._lock:
+                self._returned.rank_overdue(seq, due)
+                self._let_others_go_first()
+                self._return(seq)
             return None
         if deliver:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
@@ -179,11 +199,18 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         with self._lock:
             # With a limit on attempts, an item that keeps crashing becomes a dead letter instead.
             if queue.max_attempts is None:
-                if self._returned.has_rank(seq) or not attempts.failed_repeatedly(queue, count):
+                if not attempts.failed_repeatedly(queue, count):
                     return False
-                self._returned.rank_crashed(seq, count)
-                self._returned.let_others_go_first(queue._written)
-                self._return(seq)
+                if not self._returned.has_rank(seq):
+                    self._returned.rank_crashed(seq, count)
+                    self._returned.let_others_go_first(queue._written)
+                    self._return(seq)
+                elif deliver and count >= attempts.SEPARATE_FROM and len(self._in_flight) > 1:
+                    self._returned.clear_rank(seq)
+                    self._set_confirmed(seq, True)
+                    self._separate(seq, count)
+                else:
+                    return False
             elif not deliver:
                 return False
             elif self._isolation.has_other_suspect(seq):
@@ -277,6 +304,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._check()
             queue._counts[item.seq] = delivery.attempts = item.attempts
             self._returned.clear_rank(item.seq)
+            if item.attempts > 1:
+                self._unstored_due[item.seq] = 0
             queue._counters["delivered_items"] += 1
             queue._counters["redelivered_items"] += item.attempts > 1
         return item
@@ -497,9 +526,19 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 elif error is None:  # An exception that ends the consumer counts as a crash.
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
-        if ops:
-            with suppress(Exception):  # A failure costs each item only one attempt.
+        with suppress(Exception):  # A failure costs each item only one attempt or one delay.
+            if ops := ops + self._due_time_writes():
                 self._guard.commit(ops, False)
+
+    def _due_time_writes(self) -> list[Op]:
+        """Return the operations that store the due times that have changed only in memory."""
+        ops: list[Op] = []
+        for seq, due in list(self._unstored_due.items()):
+            self._guard.check()
+            key = key_of(self.queue._prefix, seq)
+            if (value := self.queue.store.get(key)) is not None and entries.due_of(value) != due:
+                ops.append((key, entries.pack(entries.with_due(entries.unpack(value), due))))
+        return ops
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a StoreConsumer cannot be pickled, because a store belongs to one process")

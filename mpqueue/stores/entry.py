@@ -120,11 +120,19 @@ def due_of(value: bytes) -> int:
     return int.from_bytes(metadata.get(layout.EXT_NOT_BEFORE, b""), "little")
 
 
-def delayed(entry: Entry, delay: float) -> Entry:
-    """Return a copy of `entry` that is due `delay` seconds from now."""
+def with_due(entry: Entry, due: int) -> Entry:
+    """Return a copy of `entry` that is due at the Unix time `due` in nanoseconds, or 0 for none."""
     kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
-    return entry._replace(extension=extension.pack(kept) + pack_delay(delay))
+    if due:
+        kept[layout.EXT_NOT_BEFORE] = due.to_bytes(8, "little")
+    return entry._replace(extension=extension.pack(kept))
+
+
+def delayed(entry: Entry, delay: float) -> Entry:
+    """Return a copy of `entry` that is due `delay` seconds from now."""
+    check_delay(delay)
+    return with_due(entry, time.time_ns() + int(delay * 1e9))
 
 
 def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:

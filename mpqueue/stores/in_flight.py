@@ -52,6 +52,8 @@ class InFlight(Generic[T]):
         # The seq and delivery of each item that the application left unsettled.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
         self._unstored: set[int] = set()  # Items whose changed attempts close() has to store.
+        # The due times that close() has to store, as Unix time in nanoseconds, or 0 for none.
+        self._unstored_due: dict[int, int] = {}
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
         self._reserve_lock = threading.RLock()
@@ -81,7 +83,7 @@ class InFlight(Generic[T]):
                     self._return(seq)
                 else:
                     self._fail(seq, cause_known=False)
-                    self._postpone(seq, attempts.backoff(self.queue, delivery.attempts))
+                    self._separate(seq, delivery.attempts)
         if self.queue._delays:
             self._make_ready(self.queue._delays.pop_due())
         while self._leases and self._leases[0][0] <= time.monotonic():
@@ -136,6 +138,12 @@ class InFlight(Generic[T]):
         del self._in_flight[seq]
         self.queue._delays.add(seq, time.monotonic() + delay)
         self.queue._items.notify_all()
+
+    def _separate(self, seq: int, count: int) -> None:
+        """Delay an item in flight that failed together with others. The caller holds the lock."""
+        if delay := attempts.separate_backoff(self.queue, count):
+            self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
+        self._postpone(seq, delay)
 
     def _begin_commit(self, seqs: Iterable[int]) -> None:
         """Protect items from lease expiry during their commit. The caller holds the lock."""
@@ -222,8 +230,12 @@ class InFlight(Generic[T]):
         if count and (cause_known or not attempts.exhausted(queue, count)):
             self._set_confirmed(seq, True)
         if attempts.failed_repeatedly(queue, count):
-            end = min(self._cursor + OTHERS_PER_FAILURE, queue._written)
-            self._returned.let_others_go_first(end)
+            self._let_others_go_first()
+
+    def _let_others_go_first(self) -> None:
+        """Put unread items before the next repeated failure. The caller holds the lock."""
+        end = min(self._cursor + OTHERS_PER_FAILURE, self.queue._written)
+        self._returned.let_others_go_first(end)
 
     def _set_confirmed(self, seq: int, confirmed: bool) -> None:
         """Mark an item's latest attempt as confirmed or unconfirmed. The caller holds the lock."""

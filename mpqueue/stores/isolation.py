@@ -28,6 +28,7 @@ class Isolation:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
+        self.refused = False  # The last call to resume() returned False.
         self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
 
     def blocks(self) -> bool:
@@ -37,7 +38,8 @@ class Isolation:
 
     def resume(self) -> bool:
         """Return whether the next item may be reserved, and if so, end the wait of a suspect."""
-        if self.blocks():
+        self.refused = self.blocks()
+        if self.refused:
             return False
         self._waiting = False
         return True

@@ -3,8 +3,9 @@
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock. Items are delivered in sequence order, except for repeated failures:
 
-I1  After a repeated failure, up to OTHERS_PER_FAILURE waiting items go before the next one.
-I2  All waiting items go before an item that has repeatedly crashed the consumer.
+I1  After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next one. This
+    also holds if the consumer is restarted in between.
+I2  All unread items go before an item that has repeatedly crashed the consumer.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due, and items that crashed the consumer in the order of their attempts.
 """
@@ -12,24 +13,25 @@ I3  Repeated failures do not starve each other. Retries are delivered in the ord
 from __future__ import annotations
 
 import bisect
-import itertools
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-_FIRST_RETRY_RANK = 1 << 32  # Higher than any number of attempts.
+_FIRST_CRASHED_RANK = 1 << 64  # Higher than any due time.
+_FIRST_RETRY_RANK = 2 << 64
 
 
 class ReadyItems:
     """The ready items that the consumer's read position has passed, sorted by rank and seq.
 
-    The rank of an ordinary item is 0. An item that crashed the consumer is ranked by its attempts,
-    and the retries of repeated failures have the highest ranks.
+    The rank of an ordinary item is 0. Repeated failures follow in three groups: retries that were
+    already due when the consumer found them, items that crashed the consumer, and other retries.
     """
 
     def __init__(self) -> None:
         self._sorted: list[tuple[int, int]] = []
         self._ranks: dict[int, int] = {}  # Kept until delivery, so that a peek changes nothing.
-        self._retry_ranks = itertools.count(_FIRST_RETRY_RANK)
+        self._next_retry_rank = _FIRST_RETRY_RANK
+        self._pass_end = 0  # The current pass leaves out the items from this rank on.
         self._others_end = 0  # Unread items below this seq go before the items with a rank.
 
     def __len__(self) -> int:
@@ -52,11 +54,16 @@ class ReadyItems:
 
     def rank_retry(self, seq: int) -> None:
         """Rank a repeated failure that is about to be added after all others."""
-        self._ranks[seq] = next(self._retry_ranks)
+        self._ranks[seq] = self._next_retry_rank
+        self._next_retry_rank += 1
+
+    def rank_overdue(self, seq: int, due_ns: int) -> None:
+        """Rank a repeated failure that an earlier consumer delayed and is about to be added."""
+        self._ranks[seq] = due_ns
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
         """Rank an item that crashed the consumer and is about to be added."""
-        self._ranks[seq] = attempts
+        self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
     def has_rank(self, seq: int) -> bool:
         """Return whether an item has been ranked since its last delivery."""
@@ -86,19 +93,16 @@ class ReadyItems:
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Like `pop`, for a single pass over the queue that still has to visit `seqs`.
 
-        A pass delivers each item once, so retries cannot starve other items and return to their
-        positions. Items that crashed the consumer go last.
+        Repeated failures go at the end of the pass.
         """
-        while seqs.start == 0 and self._sorted and self._sorted[-1][0] >= _FIRST_RETRY_RANK:
-            retry = self._sorted.pop()[1]
-            self.clear_rank(retry)
-            self.add(retry)
+        if seqs.start == 0:
+            self._pass_end = self._next_retry_rank
         index = bisect.bisect_left(self._sorted, (0, seqs.start))
         if index < len(self._sorted) and self._sorted[index] < (0, seqs.stop):
             return self._sorted.pop(index)[1]
         if (seq := read(seqs.stop)) is not None:
             return seq
         index = bisect.bisect_left(self._sorted, (1, 0))
-        if index < len(self._sorted) and self._sorted[index][0] < _FIRST_RETRY_RANK:
+        if index < len(self._sorted) and self._sorted[index][0] < self._pass_end:
             return self._sorted.pop(index)[1]
         return None

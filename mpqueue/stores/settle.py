@@ -127,6 +127,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 queue._delays.discard(seq)
                 self._failures.pop(seq, None)
                 self._unstored.discard(seq)
+                self._unstored_due.pop(seq, None)
                 self._returned.clear_rank(seq)
             queue._wants_space = False
             queue._space.notify_all()
@@ -186,6 +187,8 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._abort_commit([item.seq])
                 raise
         with self._lock:
+            if delay:
+                self._unstored_due.pop(item.seq, None)
             self._postpone(item.seq, delay)
         item._settled = True
 

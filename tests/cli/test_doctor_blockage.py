@@ -103,6 +103,23 @@ def test_a_full_disk_with_segments_kept_for_held_items(
         c.ack_many(held)
 
 
+def test_trimmed_segments_are_counted_as_files(
+    spool: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mpqueue.Queue(spool, segment_size=1 << 16, max_segments=4) as q, q.consumer() as c:
+        held = []
+        for _ in range(10):
+            q.put_many([b"held", bytes(40_000)], atomic=False, timeout=30)
+            held.append(c.reserve())
+            c.take()
+            c.checkpoint()
+        disk = list(os.statvfs(spool))
+        disk[4] = 0  # f_bavail
+        monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
+        assert re.search(r" [89] of the 10 segments in use .* KiB on disk\)", _blocked(spool))
+        c.ack_many(held)
+
+
 def test_a_full_dead_letter_queue(spool: Path) -> None:
     with mpqueue.Queue(spool) as q, q.consumer() as c:
         q.put_many([b"x"] * 2)

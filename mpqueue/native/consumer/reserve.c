@@ -65,15 +65,14 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Returns true if more items in the range will become ready shortly. */
+/* Returns true if the range has items whose puts are unfinished. */
 static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
     const bool unflushed = consumer->read_position >= consumer->limit &&
                            consumer->read_position < mpq_tail_position(queue->control) &&
                            mpq_load(queue->control->poison_errno) == 0;
-    return consumer->isolation.blocking ||
-           (consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed));
+    return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
 /* Sets range->next for the item that it finds. Repeated failures go at the end of the pass. */
@@ -284,8 +283,11 @@ static mpq_status reserve_guarded(struct mpq_consumer *consumer, struct mpq_rang
             buffer != NULL && buffer->needed_bytes != 0 && buffer->needed_bytes <= buffer->max_bytes
                 ? MPQ_TOO_LARGE
                 : reserve_one(consumer, range, 1, item, UINT64_MAX, buffer, error);
-    if (status == MPQ_EMPTY && range != NULL)
+    if (status == MPQ_EMPTY && range != NULL) {
         range->incomplete = is_incomplete(consumer, range);
+        range->isolating = consumer->isolation.blocking &&
+                           (consumer->ready.count != 0 || consumer->read_seq < range->end);
+    }
     if (status == MPQ_EMPTY)
         status = empty_or_sealed(consumer, error);
     MPQ_CONSUMER_UNLOCK(consumer, guard);

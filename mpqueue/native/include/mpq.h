@@ -384,9 +384,9 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* An output that accompanies MPQ_EMPTY. It is set if more items in the range will become ready
-     * shortly, because a put is unfinished or an item is being retried in isolation. */
-    bool incomplete;
+    /* Outputs that accompany MPQ_EMPTY and say why the range may have more items. */
+    bool incomplete; /* A put is unfinished. */
+    bool isolating; /* A suspect withholds the other items. */
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
  * fits. range->first must be 0 or the `next` of an earlier call. A NULL range allows

@@ -464,8 +464,8 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
 }
 
 /* Returns true if segment `generation` may receive copies of items. Copies may use two segments
- * more than producers. One is enough to compact a half-empty segment, but a crash can leave the first
- * spare segment partly unused. */
+ * more than producers. One is enough to compact a half-empty segment, but a crash can leave the
+ * first spare segment partly unused. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;

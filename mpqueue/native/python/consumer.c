@@ -133,7 +133,8 @@ static PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
     if (!item)
         return NULL;
     first = item != Py_None ? range.next : first;
-    return Py_BuildValue("(NKO)", item, first, range.incomplete ? Py_True : Py_False);
+    return Py_BuildValue("(NKOO)", item, first, range.incomplete ? Py_True : Py_False,
+                         range.isolating ? Py_True : Py_False);
 }
 
 static PyObject *consumer_end_seq(PyObject *object, PyObject *Py_UNUSED(ignored))
@@ -572,8 +573,9 @@ static PyMethodDef consumer_methods[] = {
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
      "without waiting.\n\n"
-     "Returns (item, first, incomplete), where first continues the range after the item. If\n"
-     "item is None, incomplete is true if more items in the range will be ready shortly."},
+     "Returns (item, first, incomplete, isolating), where first continues the range after the\n"
+     "item. If item is None, the flags say whether a put in the range is unfinished, and whether\n"
+     "a suspect withholds the other items."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_at_end", consumer_at_end, METH_NOARGS,

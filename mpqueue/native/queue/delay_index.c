@@ -98,8 +98,9 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
             if (is_unsettled(pass, &iter.frame) && !visit(pass, &iter))
                 return MPQ_POSITION(generation, iter.offset);
         const bool missing = iter.segment == NULL && position < end;
-        position = mpq_min64(
-            missing ? skip_missing(pass, generation) : MPQ_POSITION(generation + 1, 0), end);
+        position =
+            mpq_min64(missing ? skip_missing(pass, generation) : MPQ_POSITION(generation + 1, 0),
+                      end);
     }
     return position;
 }

@@ -351,6 +351,31 @@ static int counted_open(mpq_io *io, int directory, const char *name, int flags, 
     return mpq_io_system.open(&mpq_io_system, directory, name, flags, mode);
 }
 
+static void stats_do_not_try_each_segment_that_a_corrupt_tail_names(void)
+{
+    struct fixture fixture;
+    fixture_make(&fixture);
+    struct mpq_open_args args = fixture_args(&fixture, MPQ_DURABILITY_NONE);
+    struct mpq_io io = mpq_io_system;
+    io.open = counted_open;
+    args.io = &io;
+    struct mpq_queue *queue = open_queue(&args);
+    struct mpq_control *control = queue->control;
+    put_ok(queue, "x", 1);
+    const uint64_t tails[] = {control->tail[0].position, control->tail[1].position};
+    control->tail[0].position = control->tail[1].position = MPQ_POSITION(1000000, 0);
+    control->delayed_end = UINT64_MAX;
+    struct mpq_stats stats;
+    opened = 0;
+    mpq_stats_get(queue, &stats);
+    CHECK(opened < 10);
+    opened = 0;
+    control->tail[0].position = tails[0];
+    control->tail[1].position = tails[1];
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 /* Counting a corrupt body must not scan the entire backlog. */
 static void a_corrupt_body_is_counted_without_scanning_the_backlog(void)
 {
@@ -470,6 +495,7 @@ int main(void)
     RUN(a_large_item_skips_segments_that_are_too_small);
     RUN(error_names_the_unsupported_filesystem);
     RUN(a_corrupt_body_is_counted_without_scanning_the_backlog);
+    RUN(stats_do_not_try_each_segment_that_a_corrupt_tail_names);
     RUN(close_flushes_a_pending_put);
     return 0;
 }

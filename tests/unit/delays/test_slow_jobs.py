@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import shutil
 import time
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from mpqueue.reader import verify
 
 JOBS = 64
 MIB = 1 << 20
+SEGMENT = 1 << 18
 
 
 def _disk_bytes(spool: Path) -> int:
@@ -70,8 +73,70 @@ def test_trimming_preserves_the_views_of_acked_items(open_queue: OpenQueue) -> N
         q.put(b"x" * 20_000)
         with c.reserve() as item:
             view = item.body
-        c.ack_many(_start_jobs(q, c, 8))
+        jobs = _start_jobs(q, c, 1)
+        c.checkpoint()
         assert view == b"x" * 20_000
+        c.ack_many(jobs)
+
+
+def test_max_segments_bounds_the_segments_that_cannot_be_trimmed(
+    open_queue: OpenQueue, spool: Path
+) -> None:
+    q = open_queue(segment_size=SEGMENT, max_segments=8, durability="none")
+    jobs = []
+    with q.consumer(views=True) as c:
+        with contextlib.suppress(mpqueue.Full):
+            for _ in range(20):
+                q.put_many([b"job", bytes(SEGMENT * 2 // 3)], atomic=False, timeout=0)
+                jobs.append(c.reserve())
+                c.take()
+                c.checkpoint()
+        assert q.full()
+        assert len(list(spool.glob("segment-*"))) <= 8
+    untrimmed = _disk_bytes(spool)
+    jobs.clear()
+    with q.consumer() as c:
+        c.checkpoint()
+        assert not q.full()
+        assert _disk_bytes(spool) < untrimmed - 2 * SEGMENT
+
+
+def test_a_segment_is_trimmed_when_its_hard_link_is_gone(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path
+) -> None:
+    q = open_queue(segment_size=SEGMENT, max_segments=5, durability="none")
+    with q.consumer() as c:
+        jobs = _start_jobs(q, c, 1)
+        first = min(spool.glob("segment-*"))
+        (tmp_path / "link").hardlink_to(first)
+        jobs += _start_jobs(q, c, 2)
+        c.checkpoint()
+        assert first.stat().st_blocks * 512 >= SEGMENT
+        (tmp_path / "link").unlink()
+        c.checkpoint()
+        assert first.stat().st_blocks * 512 < SEGMENT / 2
+        c.ack_many(jobs)
+
+
+def test_copies_of_trimmed_segments_keep_or_regain_their_holes(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path
+) -> None:
+    q = open_queue(segment_size=SEGMENT, max_segments=4, durability="none")
+    with q.consumer() as c:
+        jobs = _start_jobs(q, c, 8)
+        c.checkpoint()
+        result = mpqueue.backup(spool, tmp_path / "backup")
+        assert result.disk_bytes <= _disk_bytes(tmp_path / "backup") <= _disk_bytes(spool)
+        c.ack_many(jobs)
+    filled = shutil.copytree(tmp_path / "backup", tmp_path / "filled")
+    for path in (tmp_path / "backup", filled):
+        assert not verify(path).corrupt
+        with mpqueue.Queue(path) as copy, copy.consumer() as c:
+            c.checkpoint()
+            assert min(path.glob("segment-*")).stat().st_blocks * 512 < SEGMENT / 2
+            bodies = [item.body for item in c.drain(ack="on_read")]
+            assert bodies == [b"job %d" % number for number in range(8)]
+        mpqueue.destroy(path)
 
 
 def test_a_backup_starts_again_if_a_segment_is_trimmed_before_it_is_locked(

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue._core import iteration
 from mpqueue.stores import LmdbStore, MemoryStore, RocksdbStore, SqliteStore, StoreQueue, isolation
 
 MEMORY: dict[Path, MemoryStore] = {}
@@ -625,7 +626,7 @@ def test_repeated_failures_take_turns_after_the_waiting_items(open_one: Open, fa
         while len(ahead := c.peek_many(2)) < 2:
             pass
         assert [item.seq for item in ahead] == [2, 1]
-        assert [item.seq for item in c.drain(ack="on_read")] == [1, 2]
+        assert [item.seq for item in c.drain(ack="on_read")] == [2, 1]
 
 
 def test_a_repeated_failure_waits_for_at_most_1000_items(open_one: Open) -> None:
@@ -706,3 +707,64 @@ def test_no_item_from_a_crash_joins_a_slow_suspect(
         assert (suspect.seq, c.take(30).seq, c.reserve(0)) == (1, 3, None)
         suspect.ack()
         assert c.take(30).seq == 2
+
+
+def test_drain_waits_for_an_isolated_suspect(
+    open_one: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(iteration, "_DRAIN_TIMEOUT_S", 0)
+    q = open_one(max_attempts=1)
+    put(q, 4)
+    crash_with(q, 2)
+    with open_one(max_attempts=1).consumer() as c, ThreadPoolExecutor() as pool:
+        jobs = [pool.submit(lambda i: (time.sleep(0.02), i.ack()), item) for item in c.drain()]
+        assert len(jobs) == 4
+
+
+@pytest.mark.parametrize("drain", [False, True])
+def test_retries_keep_their_turns_across_restarts(open_one: Open, drain: bool) -> None:
+    q = open_one()
+    put(q, 3)
+    with q.consumer() as c:
+        for item in c.reserve_many(2):
+            item.nack(0)
+        first, second = c.reserve_many(2)
+        second.nack(1e-6)
+        first.nack(0.15)  # Queue rounds the due times that it stores.
+    order = []
+    for _ in range(3):
+        q = open_one()
+        while q.qsize() < len(q):
+            time.sleep(0.005)
+        with q.consumer() as c:
+            item = next(c.drain()) if drain else c.reserve(0)
+            order.append(item.seq)
+            item.ack() if item.seq == 3 else item.nack(1e-6)
+    assert order == [3, 2, 1]
+
+
+def test_an_item_that_keeps_crashing_does_not_join_other_items(open_one: Open) -> None:
+    put(open_one(), 1)
+    for _ in range(3):
+        assert crash_with(open_one(), 100) == [1]
+    q = open_one()
+    put(q, 2)
+    with q.consumer() as c:
+        batch = c.reserve_many(100)
+        assert [item.seq for item in batch] == [2, 3]
+        c.ack_many(batch)
+    with open_one().consumer() as c:
+        assert c.reserve(0) is None
+        assert 0 < c.next_delay() < 5
+
+
+@pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
+def test_items_that_keep_failing_together_get_different_delays(open_one: Open) -> None:
+    options = {"backoff": (0, 0, 1000), "backoff_jitter": 0}
+    q = open_one(**options)
+    put(q, 40)
+    with q.consumer() as c:
+        for _ in range(3):
+            assert len(bodies(c.reserve_many(40, timeout=0))) == 40
+    with open_one(**options).consumer() as c:
+        assert 400 < c.next_delay() < 800

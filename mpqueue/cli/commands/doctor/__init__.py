@@ -338,8 +338,8 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
     # used, and one more is empty. Detached segments are only partly used too.
     if options["max_bytes"]:
-        extra = 3 + blockage.detached_segments(view)
-        limit = min(limit, options["max_bytes"] + extra * options["segment_size"])
+        extra = 3 * options["segment_size"] + sum(blockage.detached_segments(view))
+        limit = min(limit, options["max_bytes"] + extra)
     growth = max(0, limit - used)
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))
     used += sum(file.stat().st_size for file in others if file.exists())

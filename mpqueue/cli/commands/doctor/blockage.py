@@ -18,6 +18,8 @@ from mpqueue._model.stats import Stats
 from mpqueue._util.plural import count
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
+from mpqueue.reader.control import is_kept
+from mpqueue.reader.segment import allocated_bytes, list_segments
 from mpqueue.reader.stats import free_bytes_by_limit
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
@@ -77,8 +79,7 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         return
     used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
-    detached = detached_segments(view) if "max_segments" in reached else 0
-    if detached:
+    if "max_segments" in reached and detached_segments(view):
         text += f"; {describe_detached(view)}"
     text += f"; {_ways_to_free_space(now)}"
     if assignments := _valid_assignments(changes, options):
@@ -99,20 +100,31 @@ def _ways_to_free_space(now: Stats | None) -> str:
     return " and ".join(ways)
 
 
-def detached_segments(view: Inspection) -> int:
-    """Return the number of detached segments, or 0 if the queue awaits recovery."""
+def detached_segments(view: Inspection) -> list[int]:
+    """Return the disk bytes of each detached segment, or nothing if the queue awaits recovery."""
     control = view.source.control
-    return 0 if control is None else int(control.values["held_segments"])
+    if control is None or not control.values["held_segments"]:
+        return []
+    sizes = []
+    for generation, name in list_segments(view.path).items():
+        if generation < control.values["oldest_generation"] and not is_kept(control, generation):
+            with contextlib.suppress(FileNotFoundError):
+                sizes.append(allocated_bytes((view.path / name).stat()))
+    return sizes
 
 
 def describe_detached(view: Inspection) -> str:
     """Say how many of the segments in use are detached. There must be at least one."""
     assert view.source.control is not None
-    values, detached = view.source.control.values, detached_segments(view)
+    values, sizes = view.source.control.values, detached_segments(view)
+    detached = len(sizes)
     tail, _ = layout.position_parts(view.source.control.tail["position"])
     in_use = count(tail + 1 - values["oldest_generation"] + detached, "segment")
     verb = "is" if detached == 1 else "are"
-    return f"{detached} of the {in_use} in use {verb} kept only for slow, delayed or retried items"
+    return (
+        f"{detached} of the {in_use} in use {verb} kept only for slow, delayed or retried items "
+        f"({output.human_bytes(sum(sizes))} on disk)"
+    )
 
 
 def _segment_files(view: Inspection) -> int:
