@@ -665,10 +665,9 @@ def test_items_that_keep_crashing_the_consumer_go_last(
     q = open_one(**options)
     put(q, 2)
     with q.consumer() as c:
-        items = list(c.drain()) if drain else c.reserve_many(4)
+        items = list(c.drain(ack="on_read")) if drain else [c.take(0) for _ in range(4)]
         assert [item.seq for item in items] == order
         assert {item.seq: item.attempts for item in items} == {1: 4, 2: 3, 3: 1, 4: 1}
-        c.ack_many(items)
 
 
 @pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
