@@ -367,9 +367,9 @@ class NatsCluster(Cluster):
     @contextlib.contextmanager
     def lagging(self, leader: Any) -> Iterator[None]:
         follower = next(node for node in self.nodes if node is not leader)
-        follower.pause()  # The other two are a majority, so they continue to commit.
+        follower.kill()  # It restarts without the writes that the other two have committed.
         yield
-        follower.resume()
+        follower.start()
 
 
 class PostgresPair(Cluster):
@@ -383,7 +383,10 @@ class PostgresPair(Cluster):
         self._cleanup.callback(lambda: [node.stop() for node in self.nodes])
         with self.nodes[0].client() as client:
             client.execute(f"ALTER ROLE tester PASSWORD '{PASSWORD}'")
-            client.execute("DROP TRIGGER use_quota ON mpq_message")
+            client.execute("DROP TRIGGER IF EXISTS use_quota ON mpq_message")
+            for name in ("template0", "template1"):  # Each new standby would copy their files.
+                client.execute(f"ALTER DATABASE {name} IS_TEMPLATE false")
+                client.execute(f"DROP DATABASE {name}")
         self.nodes.insert(0, Postgres(ports[1], self.nodes[0]))
         self.url = f"postgresql://tester:{PASSWORD}@{hosts(self.nodes)}/postgres"
 

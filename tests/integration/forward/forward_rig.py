@@ -50,9 +50,10 @@ def forward(spool: Path) -> Iterator[Forward]:
     started: list[subprocess.Popen[str]] = []
 
     def run(
-        url: str, *arguments: object, path: Path = spool, **options: Any
+        url: str, *arguments: object, path: Path = spool, script: str = "", **options: Any
     ) -> subprocess.Popen[str]:
-        command = [sys.executable, "-P", "-m", "mpqueue", "forward", path, url]
+        program = ["-c", script] if script else ["-m", "mpqueue"]
+        command = [sys.executable, "-P", *program, "forward", path, url]
         command += ["--wait", "60s", *arguments]
         started.append(
             subprocess.Popen(list(map(str, command)), stderr=subprocess.PIPE, text=True, **options)

@@ -30,6 +30,16 @@ __all__ = ["forward"]  # a fixture
 KILLS = int(os.environ.get("MPQ_FAILOVER_KILLS", 3))
 LAG = 2000  # These items fill more segments than a queue keeps without `retain`.
 
+# The usual backoff would double the time that each election takes.
+SHORT_BACKOFF = """
+import functools, sys
+from mpqueue.cli import main
+from mpqueue.forward import forwarder
+
+forwarder.Backoff = functools.partial(forwarder.Backoff, max_s=0.5)
+sys.exit(main(sys.argv[1:]))
+"""
+
 
 @pytest.fixture(params=sorted(CLUSTERS))
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
@@ -47,7 +57,7 @@ class Pipeline:
         self.log = ""
         self.codes: list[int] = []
         arguments = ["--create", "--name", "spool", "--timeout", "2s", "--retry-timeout", "10m"]
-        self._start = lambda: forward(url, *arguments, path=q.path)
+        self._start = lambda: forward(url, *arguments, path=q.path, script=SHORT_BACKOFF)
         self._producer = threading.Thread(target=self._produce, daemon=True)
         self._producer.start()
         self.start_forwarder()
