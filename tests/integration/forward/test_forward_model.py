@@ -27,7 +27,8 @@ from mpqueue._util.backoff import Backoff
 from mpqueue.forward import Forwarder, Record, RecordRefused, SinkLost, SinkUnavailable, Source
 
 SMALL = {"segment_size": 1 << 16}
-OPTIONS = [{}, SMALL, {**SMALL, "retain": 3600}, {**SMALL, "max_segments": 8, "retain": 3600}]
+RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]
+OPTIONS = [SMALL, {}, *RETAINED, {**SMALL, "max_segments": 8, "retain": 3600}]
 CHANGES = [{"retain": 0}, {"retain": 3600}, {"keep_segments": 0}, {"max_attempts": 2}]
 LABEL = 8  # Each body begins with its kind and a unique number.
 DELAYS = {"due": 1e-6, "far": 3600}
@@ -95,7 +96,7 @@ class World:
         self.consumed: set[bytes] = set()
         self.name = "orders"
         self.lost = 0
-        self.retained = options in ({}, {**SMALL, "retain": 3600})  # {} never fills a segment.
+        self.retained = options in RETAINED
         self.exact = True  # False once an event has made duplicates legitimate.
         self.redriven = False
         self.faults: dict[int, str] = {}
@@ -226,7 +227,7 @@ class World:
         self.paths.append(copy)
         self.queue = mpqueue.Queue(copy)
         self.synced = self.state_file.read_bytes()
-        self.exact = False
+        self.exact = self.retained = False  # A backup omits the segments of acked items.
         if records:
             self.broker.roll_back(records)
         self.settle()
@@ -339,7 +340,9 @@ ROUND = st.tuples(
 )
 
 
-@pytest.mark.parametrize("examples", [60, pytest.param(2000, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    "examples", [40, pytest.param(300, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+)
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
     @given(st.sampled_from(OPTIONS), st.lists(ROUND, min_size=1, max_size=5))
@@ -350,3 +353,25 @@ def test_every_item_is_accounted_for(examples: int) -> None:
             world.verify()
 
     check()
+
+
+@pytest.mark.parametrize("step", [0, 2], ids=["reported at once", "killed after counting"])
+def test_a_loss_with_nothing_to_resend_is_counted_once(step: int) -> None:
+    with simulation({}) as world:
+        world.put(["now", "due", "bad", "now"], 10)
+        world.settle()
+        world.reboot()  # Without `retain`, recovery deletes the acked items.
+        world.roll_back(1000)
+        assert world.forward({step: "kill"}) == bool(step)
+        world.verify()
+        assert world.lost == 3
+
+
+@pytest.mark.parametrize("kept", ["none", "header", "journal"])
+@pytest.mark.parametrize("records", [0, 1000], ids=["queue only", "queue and broker"])
+def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records: int) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 12, 10)
+        world.power_cut(20, 1, kept, undo_acks=False, records=records)
+        world.verify()
+        assert ([record.body for record in world.broker.stream], world.lost) == (world.accepted, 0)

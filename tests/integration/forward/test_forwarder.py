@@ -287,9 +287,10 @@ def test_a_sink_ahead_of_the_queue_is_refused(open_queue: OpenQueue) -> None:
         assert len(q) == 1
 
 
+@pytest.mark.parametrize("reboot", [False, True])
 @pytest.mark.parametrize("forwarded", [True, False], ids=["offset restored", "offset kept"])
 def test_queue_rolled_back_in_place_is_refused(
-    open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, forwarded: bool, reboot: bool
 ) -> None:
     """The epoch is unchanged, so new items reuse sequence numbers that the sink already has."""
     sink = MemorySink()
@@ -304,6 +305,10 @@ def test_queue_rolled_back_in_place_is_refused(
     roll_back(tmp_path / "copy", spool)
     q = open_queue()
     q.put_many([b"A", b"B", b"C"])
+    if reboot:
+        q.close()
+        (spool / "control").unlink()
+        q = open_queue()
     with pytest.raises(forward.SinkRefused, match="never sent"):
         run(q, sink)
     run(q, elsewhere := MemorySink(), name="other")
