@@ -294,8 +294,8 @@ class Storm:
 
     def _sample(self) -> None:
         """Sample the resource usage of the long-lived processes and the queue directory."""
-        # Detached segments are not a leak. Their number follows that of the waiting retries, and
-        # the consumer maps each of them.
+        # Detached segments are not a leak. Their number grows with the number of waiting retries,
+        # and the consumer maps each such segment.
         control = Control(self.queue)
         detached = control.detached
         control.close()

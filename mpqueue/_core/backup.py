@@ -4,8 +4,9 @@ A snapshot locks the existing segments, reads `control` for the acks and then fo
 log, and locks the segments that were added meanwhile. The consumer can delete a locked segment,
 which stays readable through the open descriptor, but cannot reuse the file.
 
-The consumer keeps changing marks while the segments are copied. A held item that it settles gets a
-mark number above the one in the snapshot, so the item is still held in the copy.
+The consumer keeps changing marks while the segments are copied. If the consumer settles a held
+item, the item gets a mark number above the one in the snapshot, so the item is still held in the
+copy.
 
 `control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
 never share an ID with items of the original.
@@ -241,7 +242,7 @@ class _Snapshot:
     def _clear_detached(self, generation: int, out: int) -> None:
         """Clear the `detached` flag in a segment's copy if it was set after the snapshot.
 
-        If the copy lost its cursor, the segment's items would otherwise count as settled.
+        With the flag set, the segment's items would count as settled if the copy lost its cursor.
         """
         seed = layout.header_seed(self._meta.hash_seed, generation, 0)
         for at in (layout.SEGMENT_ROLL_A, layout.SEGMENT_ROLL_B):

@@ -128,7 +128,7 @@ class DeadLetters(Generic[T]):
         return owner._dead
 
     def _exists(self) -> bool:
-        """Return whether there is a queue to open. Opening one without `meta` reports the loss."""
+        """Return whether the dead-letter queue exists, even if it has lost its `meta` file."""
         if not os.path.isdir(self.path):
             return False
         from mpqueue.reader.files import has_queue

@@ -2,7 +2,7 @@
 
 The queue's acks cannot serve this purpose, because they also cover items that were dead-lettered or
 consumed by another program. The file is in the queue directory so that it is always copied together
-with the queue. Its first sector contains a `State`. A journal of ledger changes follows.
+with the queue. The file's first sector contains a `State`. A journal of ledger changes follows.
 
 Invariants:
     I1. A record is saved in the ledger before it is sent. Its confirmation is saved before its item
@@ -62,7 +62,8 @@ class State(NamedTuple):
         rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
             The acks of all earlier items that the sink accepted are durable.
         unreported: The part of `lost` that no forwarder has reported on exit yet.
-        origin: The first epoch of the queue that wrote the file. It is higher in a restored backup.
+        origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
+            restored backup.
         running: The epoch in which the ledger may have unsynced changes, 0 if it has none, or -1 if
             the journal lacks some changes.
         size: The length of the journal in bytes.

@@ -90,7 +90,7 @@ def _is_dead_letter_queue(path: str) -> bool:
 
 
 def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:
-    """Return a method that runs in C where it can, and otherwise calls that of StdlibMixin."""
+    """Return a method that tries the fast path in C, and falls back to StdlibMixin's method."""
     doc = f"{name}($self, /, {parameters})\n--\n\n{inspect.getdoc(getattr(StdlibMixin, name))}"
     return _native.FastMethod(name, vars(StdlibMixin)[name], doc)
 

@@ -186,7 +186,7 @@ class Tasks(FastTasks):
     def __init__(
         self, consumer: Any, lease_timeout: float | None, nowait: CodeType | None = None
     ) -> None:
-        """Take ownership of `consumer`. The fast path needs `nowait`, the code of get_nowait()."""
+        """Take ownership of `consumer`. `nowait` is get_nowait()'s code, for the fast path."""
         self._nowait = nowait
         self._last_caller: CodeType | None = None  # The function that called get() last.
         self.consumer = consumer
@@ -319,7 +319,7 @@ class Tasks(FastTasks):
     def _enter_fast_path(self) -> None:
         """Open the fast path for this thread if no rule of this module can apply to its next item.
 
-        The caller must hold the lock, and must have merged the state of the fast path.
+        The caller must hold the lock, and must have called _merge_fast_path().
         """
         if self._count or self._interrupted or self._generator_gets:
             return
@@ -327,7 +327,7 @@ class Tasks(FastTasks):
             self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
 
     def _leave_fast_path(self) -> None:
-        if self._nowait and not self._count:  # It is never open while an item is tracked here.
+        if self._nowait and not self._count:  # The fast path is closed while _count is nonzero.
             with self._lock:
                 self._merge_fast_path()
 
@@ -355,7 +355,8 @@ class Tasks(FastTasks):
         """Return whether this thread has no item to finish, because its last get() raised.
 
         The thread of an executor may run one caller's get() and then another caller's task_done().
-        The calls are therefore related only if a function of the application led to both.
+        The two calls therefore count as related only if the same application function is on the
+        stack during both.
         """
         stack = self._this_thread.failed_get
         if not stack or get_ident() in self._owed:

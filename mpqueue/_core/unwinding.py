@@ -56,10 +56,12 @@ def running_loop() -> Any:
 def _cancellation() -> Unwinding | None:
     """Return an asyncio cancellation that has ended the caller's work without propagating here.
 
-    A worker may catch CancelledError to leave its loop, and a done callback never sees it.
+    A worker may catch CancelledError to leave its loop, and a done callback never sees that
+    exception.
     """
     if (loop := running_loop()) is None:
-        # Since Python 3.14, `await to_thread(q.get)` does not suspend the task if get() is quick.
+        # Check the task that started this thread. Since Python 3.14, `await to_thread(q.get)` does
+        # not suspend that task if get() is quick.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]

@@ -2,7 +2,7 @@
 
 A sink reports only the offset of its last record. That offset does not show which earlier items
 were sent, because the others may have been delayed, dead-lettered or consumed by another program.
-The ledger supplies that information. It maintains one invariant:
+The ledger supplies that information. The ledger maintains one invariant:
 
     Up to the sink offset, the sink has stored every record in the ledger. Between the sink offset
     and the confirmed offset, the sink has lost every record in the ledger. Above both offsets, the
@@ -139,7 +139,8 @@ class Ledger:
     def offer(self, spans: Sequence[Span]) -> Change:
         """Return the change that must be applied before the records in `spans` are sent.
 
-        The sink can never store a record that these records overtake, so the change removes it.
+        The change also removes earlier records that the sink lacks, because the sink cannot store
+        them after these.
         """
         return self._replace_missing(spans[-1].last, spans)
 

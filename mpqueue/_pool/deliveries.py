@@ -7,8 +7,8 @@ The deliveries have no leases. The supervisor enforces its own timeout, and a le
 a healthy job while the supervisor is suspended or overloaded.
 
 The queue enforces the supervisor's limit on attempts. If a supervisor dies while several jobs run,
-the queue therefore retries each item that has no attempts left with no other item in flight,
-so that only the job that kills the supervisor is dead-lettered.
+each item that has no attempts left is therefore retried in isolation. Only the job that kills the
+supervisor again is dead-lettered.
 """
 
 from __future__ import annotations

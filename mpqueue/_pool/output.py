@@ -1,8 +1,8 @@
 """Keep the output of acked jobs from being lost in a worker's buffers.
 
 Files that are open when a worker becomes ready are flushed after every job. The remaining output is
-written when the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so the
-steps of a normal exit are repeated here, but only for what belongs to the worker. Finalizing the
+written when the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this
+module performs the steps of a normal exit, but only for the worker's own objects. Finalizing the
 whole interpreter would also close connections and delete files that belong to the supervisor.
 """
 

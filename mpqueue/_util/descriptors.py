@@ -61,10 +61,10 @@ def inherit_owner(fd: int, model: os.stat_result) -> None:
 
 
 def inherit_access(fd: int, model: os.stat_result) -> None:
-    """Give a new file the owner, group and mode of `model`. Its owner can always write to it."""
+    """Give a new file the owner, group and mode of `model`. The owner always gets write access."""
     inherit_owner(fd, model)
     mode = model.st_mode & 0o666 | 0o600
-    if os.fstat(fd).st_gid != model.st_gid:  # Another group gets only what all users get.
+    if os.fstat(fd).st_gid != model.st_gid:  # Limit a different group to the bits for others.
         mode &= ~0o070 | mode << 3
     with contextlib.suppress(PermissionError):  # Some filesystems have fixed permissions.
         os.fchmod(fd, mode)
@@ -79,7 +79,7 @@ def stat_first(*paths: str) -> os.stat_result | None:
 
 
 def open_or_create(path: str, flags: int, model: os.stat_result | None, mode: int) -> int:
-    """Open a file. A new file gets the access of `model`, or without one, `mode` less the umask."""
+    """Open a file. A new file gets the permissions of `model` if given, else `mode` less umask."""
     reserve_standard_streams()
     try:
         fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, mode if model is None else 0o600)

@@ -1,4 +1,4 @@
-"""Refuse to ack an item only because a generator was resumed.
+"""Prevent an item from being acked merely because a generator was resumed.
 
 A generator that yields inside `with item:` leaves the block when its caller asks for the next
 value. That request does not prove that the previous value was processed: `list()`, `batched()` and

@@ -435,8 +435,9 @@ class _Items(LoopState[T]):
 
 
 def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
-    """Close a consumer in a worker thread, and pass on whether the cause is a shutdown."""
-    # While SystemExit is propagating, close() counts no attempt for the items in flight.
+    """Close a consumer in a worker thread, and tell close() if the process is shutting down."""
+    # Raise SystemExit for a shutdown. While it is propagating, close() counts no attempt for the
+    # items in flight.
     with contextlib.suppress(SystemExit):
         try:
             if shutdown.is_set():

@@ -1,7 +1,8 @@
 """Encrypt deduplication keys and failure reasons, which often contain data from the item's body.
 
-The keys use AES-SIV, which is deterministic, so the C core can compare them without decrypting.
-Their encryption key comes from `KeyRing.dedup_secret` and does not change on rotation.
+Deduplication keys are encrypted with AES-SIV, which is deterministic, so the C core can compare
+them without decrypting. Their encryption key comes from `KeyRing.dedup_secret` and does not change
+on rotation.
 
 Reasons are encrypted like bodies and stored as text, because the core expects UTF-8 without NUL.
 """

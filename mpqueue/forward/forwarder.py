@@ -1,7 +1,7 @@
 """The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
 Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost`.
-`mpqueue._model.ledger` explains how the forwarder maintains this when either side crashes.
+`mpqueue._model.ledger` explains how the forwarder keeps this guarantee when it or the sink crashes.
 
 I1  An item is acked only after the ledger shows that it was sent and that the sink has stored it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next

@@ -71,7 +71,7 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # Sequence numbers from this one on were not assigned, or were lost in the power cut.
+    # This and all higher sequence numbers were not assigned, or were lost in the power cut.
     unsettled = min(
         [position_of((epoch, queue.stats().next_seq))]
         + [

@@ -176,8 +176,8 @@ class NatsSubject:
         except errors.NoServersError:
             failures = list(map(_sink_error, self._failures))
             raise combine(failures, "no NATS server can be reached") from None
-        # The option made the client try every server. From now on it must not reconnect, because
-        # it would continue a batch of which some messages were lost.
+        # allow_reconnect made the client try every server. From now on the client must not
+        # reconnect, because it would continue a batch after losing some of its messages.
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
         self._inbox = self._client.new_inbox()

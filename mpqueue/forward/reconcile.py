@@ -56,7 +56,7 @@ class Reconciler:
         self._name = name
         self._strict = strict
         self._warn = warn
-        self._permitted: Offset = (0, 0)  # This run has durably announced the records up to here.
+        self._permitted: Offset = (0, 0)  # The `offered` offset that this run has synced.
         self._exact = True
         self.ledger = file.ledger
         if file.incomplete:
@@ -211,8 +211,8 @@ class Reconciler:
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
             file.save(state)
             return
-        # Announce only items that exist. A copy of this file then never covers an item that is put
-        # after the copy is restored.
+        # Raise `offered` only as far as the items that exist. A copy of this file then never covers
+        # an item that is put after the copy is restored.
         stats = self._queue.stats()
         seq = max(seq, min(seq + _LOOKAHEAD, stats.next_seq - 1))
         latest = max(latest, state.offered_time, time.time())
@@ -283,7 +283,7 @@ class Reconciler:
             self._exact &= change.exact
             state, (epoch, seq) = file.state, offset_of(self.ledger.confirmed)
             lost, unreported = state.lost + change.lost, state.unreported + change.lost
-            # Withdraw the announcement, or a power cut would cause a second count of this loss.
+            # Reset `offered`. Otherwise, this loss would be counted again after a power cut.
             self._permitted = (0, 0)
             state = state._replace(offered_epoch=0, offered_seq=0)
             file.save(state._replace(epoch=epoch, seq=seq, lost=lost, unreported=unreported))

@@ -1,7 +1,7 @@
 """Connect to the Redis primary that a URL refers to, directly or through Sentinel or Redis Cluster.
 
 The client library finds the primary, and the sink then keeps one connection to it. The library must
-not reconnect by itself, because the sink has to check each server before it writes to it.
+not reconnect by itself, because the sink has to check each server before writing to it.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def check(url: str) -> None:
     ):
         raise ValueError(_QUOTE)
     place = re.split("[/?]", rest[len(secret + at) :])[0]
-    # These messages omit the host, because a misparsed password can take its place.
+    # These messages omit the host, because a misparsed URL can have the password there.
     if place.count("[") != place.count("]"):
         raise ValueError("invalid host in the URL; enclose an IPv6 address in [ and ]")
     for host in place.split(","):

@@ -1,8 +1,8 @@
-"""Detect the failures that logging handlers hide, while a listener passes them a record.
+"""Detect the failures that logging handlers hide when a listener passes them a record.
 
-A handler can dispatch a record to any logger, so every handler in the process is watched. Its
-methods are wrapped while at least one listener runs. The wrappers have an effect only in a thread
-that is inside `Watch.run()` or `flush()`.
+A handler can dispatch a record to any logger, so every handler in the process is watched. Each
+handler's methods are wrapped while at least one listener runs. The wrappers have an effect only in
+a thread that is inside `Watch.run()` or `flush()`.
 """
 
 from __future__ import annotations
@@ -257,13 +257,14 @@ def _handle(
     attempt = _attempts.get(threading.get_ident())
     if attempt is None:
         return method(record)
-    # Another record is never skipped. Its errors count, because it may carry the same message.
+    # A different record is always written. Its errors count for the current attempt, because it may
+    # carry the same message.
     key, is_current = id(handler), getattr(record, "created", None) == attempt.created
     if not (is_current or attempt.buffering):
         return method(record)
     if is_current and key in attempt.skipped:
         return True
-    # A nested handler is flushed now, because a retry would skip the handler that leads to it.
+    # A nested handler is flushed now, because a retry would skip the outer handler.
     defer = policy == "batch" and attempt.batch and not attempt.nested
     before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
     attempt.nested = True

@@ -52,7 +52,7 @@ class Acks:
 
     @property
     def unread_from(self) -> int:
-        """A sequence number from which on no item is settled or held."""
+        """A sequence number such that no item at or above it is settled or held."""
         return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
 
     def settled(self, seq: int, state: int) -> bool:
@@ -100,7 +100,7 @@ class Acks:
         return self.unmarked_attempts().get(seq, 0)
 
     def unmarked_attempts(self) -> Mapping[int, int]:
-        """Return the delivery counts that apply to items without a mark, by sequence number."""
+        """Return delivery counts by seq, for the items whose frame header does not store one."""
         if self._unparsed is not None:
             self._load_attempts(self._unparsed)
             self._unparsed = None

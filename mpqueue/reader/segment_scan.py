@@ -413,7 +413,7 @@ class SegmentScan:
         return 0
 
     def _pads_before(self, start: int, end: int) -> tuple[int, int]:
-        """Return the offset and sequence number of padding that ends at `end`, or (0, 0)."""
+        """Return the offset and seq of a series of padding frames that ends at `end`, or (0, 0)."""
         if start >= end:
             return 0, 0
         for place in self._candidates(self._segment.read(start, end - start), end - start):

@@ -145,7 +145,7 @@ def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
 
 
 def _sampled(scan: Scan, acks: Acks) -> Iterator[Frame]:
-    """Yield the frames of `scan`, skipping all but the first on each side of the window start."""
+    """Yield a sample of the oldest frames below the window start, and another from there on."""
     if acks.held_items == 0:
         scan.skip_below(acks.window_start)
     remaining = {acks.window_start: _SAMPLE_BYTES, layout.SEQ_MAX: _SAMPLE_BYTES}

@@ -1,9 +1,9 @@
 """The delivery attempts of the items in a StoreQueue.
 
 An attempt is stored before the application receives the item. It is confirmed once it is known that
-the item itself failed: it was nacked, its lease expired, or it had its last attempt with no other
-item in flight. An attempt therefore stays unconfirmed if the consumer crashes (see ready.py). An
-item whose last attempt is unconfirmed is a suspect (see isolation.py).
+the item itself failed: the item was nacked, its lease expired, or it had its last attempt with no
+other item in flight. An attempt therefore stays unconfirmed if the consumer crashes (see ready.py).
+An item whose last attempt is unconfirmed is a suspect (see isolation.py).
 """
 
 from __future__ import annotations

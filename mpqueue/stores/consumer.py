@@ -197,7 +197,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """Return whether an item with an unconfirmed attempt must wait, and if so, unreserve it."""
         queue = self.queue
         with self._lock:
-            # With a limit on attempts, an item that keeps crashing becomes a dead letter instead.
+            # Reorder only if attempts are unlimited. Otherwise, an item that keeps crashing the
+            # consumer becomes a dead letter.
             if queue.max_attempts is None:
                 if not attempts.failed_repeatedly(queue, count):
                     return False
@@ -251,7 +252,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._lease(item.seq, delivery, queue.lease_timeout)
 
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
-        """Return the operations that store new attempts. The caller holds the lock."""
+        """Decide which attempts are confirmed, and return the writes for them. The lock is held."""
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._alone)
         if joined is not None and not joined.committing and self._alone not in seqs:

@@ -224,7 +224,8 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        If the cause is unknown, a last attempt that was shared with other items makes a suspect.
+        If the cause is unknown, an item that had its last attempt while other items were in flight
+        becomes a suspect.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):

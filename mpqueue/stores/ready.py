@@ -1,10 +1,11 @@
 """The order in which a StoreConsumer delivers its ready items.
 
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
-queue's state lock. Items are delivered in sequence order, except for repeated failures:
+queue's state lock. Items are delivered in sequence order, except for repeated failures, which are
+items that have failed at least twice:
 
-I1  After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next one. This
-    also holds if the consumer is restarted in between.
+I1  After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
+    failure. This also holds if the consumer is restarted in between.
 I2  All unread items go before an item that has repeatedly crashed the consumer.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due, and items that crashed the consumer in the order of their attempts.
@@ -53,16 +54,16 @@ class ReadyItems:
                 del self._sorted[index]
 
     def rank_retry(self, seq: int) -> None:
-        """Rank a repeated failure that is about to be added after all others."""
+        """Rank a repeated failure after all other items. Call this before adding the item."""
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
     def rank_overdue(self, seq: int, due_ns: int) -> None:
-        """Rank a repeated failure that an earlier consumer delayed and is about to be added."""
+        """Rank a repeated failure that an earlier consumer delayed. Call this before adding it."""
         self._ranks[seq] = due_ns
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
-        """Rank an item that crashed the consumer and is about to be added."""
+        """Rank an item that crashed the consumer. Call this before adding the item."""
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
     def has_rank(self, seq: int) -> bool:

@@ -1,7 +1,8 @@
 """Disk space that an on-disk store sets aside, so that it can be drained on a full disk.
 
 A database needs space even to delete a key. The store therefore preallocates a file, and shrinks it
-whenever a commit that adds no items fails for lack of space. A put must restore the file first.
+whenever a commit that adds no items fails for lack of space. A put must first restore the file's
+full size.
 """
 
 from __future__ import annotations
@@ -84,12 +85,12 @@ class Reserve:
             NoSpace: The disk is full. Nothing was written.
         """
         size = sum(len(value) for _, value in ops if value is not None)
-        # A database may have to write a commit a second time, when it empties its log.
+        # Add the commit's size, because a database may write it again when emptying its log.
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
             # A database may grow into the reserve while it is drained, and does not shrink. Its
-            # unused pages then take the place of the missing part.
+            # unused pages then count in place of the space that the reserve file has lost.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)

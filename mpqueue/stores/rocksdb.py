@@ -128,8 +128,8 @@ class RocksdbStore:
     def _compact(self) -> int:
         """Return the space of deleted items to the filesystem, if no items remain.
 
-        A compaction copies the remaining data, so it could otherwise run out of space. The result
-        is the reusable space within the files, which is always 0.
+        A RocksDB compaction copies the remaining items, so it could run out of space if there were
+        any. The result is the reusable space within the files, which is always 0.
         """
         first = self.seek(ITEMS)
         if self._has_garbage and not (first and first[0].startswith(ITEMS)):

@@ -182,7 +182,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             if ops:
                 queue._commit_or_raise(ops, None if delay else False)
         except BaseException as error:
-            # Without space, a backoff applies only until the queue is closed.
+            # If the store is full, a backoff applies only until the queue is closed.
             if not isinstance(error, NoSpace) or (explicit and delay):
                 self._abort_commit([item.seq])
                 raise

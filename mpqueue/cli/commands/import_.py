@@ -96,13 +96,13 @@ def run(args: argparse.Namespace) -> int:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, args.skip, args.allow_plaintext, piped)
-        # The entries of a batch form no cycles, so collecting garbage among them only wastes time.
+        # The entries of a batch form no reference cycles, so garbage collection only wastes time.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
         try:
             for entries in batches:
                 importer.put(entries)
-                if piped or foreign is not None:  # The reader of a file reports its position.
+                if piped or foreign is not None:  # Otherwise, the reader reports progress.
                     progress.report("Importing", importer.done)
         finally:
             gc.set_threshold(*thresholds)

@@ -2,8 +2,8 @@
 
 `get` acks an item once it has been read, so a reader must refuse the wrong format before it reads.
 The data cannot show the format: a newline may separate two items or belong to one. `get` therefore
-announces the format with a record lock on the pipe, which other programs do not notice. The lock's
-offset encodes the format and the process ID, so that several writers can share a pipe.
+announces the format with a POSIX record lock on the pipe. The lock does not affect other programs.
+The lock's offset encodes the format and the process ID, so that several writers can share a pipe.
 """
 
 from __future__ import annotations

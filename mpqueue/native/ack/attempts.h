@@ -32,7 +32,8 @@ void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *e
 void mpq_attempts_refund(struct mpq_entry *entry);
 
 /* Confirms the attempts of the items in flight, unless the application has failed. A last attempt
- * stays unconfirmed in any case, so that no item is dead-lettered on a guess. */
+ * stays unconfirmed in any case, so that no item is dead-lettered for a failure that another item
+ * may have caused. */
 void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
 /* Stores the entry's attempts and due time where the next consumer will find them. */

@@ -113,7 +113,7 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Delayed items are left to compaction, unless it has fallen behind. */
+    /* Delayed items are left to compaction, unless compaction has fallen behind. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);

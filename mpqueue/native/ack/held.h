@@ -38,7 +38,7 @@ struct mpq_held {
     uint32_t detached; /* the number of detached segments, including trimmed ones */
     bool disk_short; /* See mpq_held_check_disk(). */
     bool emptied; /* A segment below the ack window can be freed or trimmed. */
-    bool unfreed; /* Reclamation had to leave such a segment as it is. */
+    bool unfreed; /* Reclamation could not free or trim such a segment. */
 };
 
 /* Returns the space that the segment's held items would take after compaction, which adds the
@@ -105,8 +105,8 @@ struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Releases the mappings. The entries remain until mpq_held_free(). Instead of the mutex, the caller
- * of either function may hold the last reference to the consumer. */
+/* Releases the mappings. The entries remain until mpq_held_free(). The caller of either function
+ * must hold the mutex or the last reference to the consumer. */
 void mpq_held_unmap(struct mpq_consumer *consumer);
 void mpq_held_free(struct mpq_consumer *consumer);
 

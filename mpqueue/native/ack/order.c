@@ -5,8 +5,8 @@
  * item that crashes the consumer is never nacked. A repeated failure is an item that has failed at
  * least twice. It gets a key in consumer->ready that is higher than any seq.
  *
- * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next one.
- *     This also holds if the consumer is restarted in between.
+ * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
+ *     failure. This also holds if the consumer is restarted in between.
  * I2. If a repeated failure ended the previous consumer and attempts are unlimited, all unread
  *     items go before it.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
@@ -19,7 +19,8 @@
 
 /* This many fast items take about as long as one slow failure, and delay a retry only briefly. */
 #define OTHERS_PER_FAILURE 1000u
-/* The low bits of the seq make a key unique. These are their numbers in the two kinds of key. */
+/* The low bits of the seq make a key unique. These constants give the number of such bits in each
+ * kind of key. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 

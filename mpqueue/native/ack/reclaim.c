@@ -46,8 +46,8 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
-/* Returns true if the way that a file is cached makes it suitable for reuse. A file that received a
- * large body is slow to flush (see producer/body.c), so it is reused only under the policy `none`.
+/* Returns true if a segment file is suitable for reuse. A file that received a large body is slow
+ * to flush (see producer/body.c), so it is reused only under the policy `none`.
  */
 static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
 {

@@ -25,8 +25,8 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
     return entry;
 }
 
-/* Returns true if the read position is at least two segments ahead of the entry, or one if
- * max_segments allows no more, and items in flight take up at most half of the space in between. A
+/* Returns true if the read position is far ahead of the entry, and items in flight take up at most
+ * half of the space in between. Far means two segments, or one if max_segments allows no more. A
  * large batch that is in flight is not held, because holding it would free nothing. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {

@@ -495,7 +495,7 @@ static int sys_spawn(MPQ_UNUSED mpq_io *io, pthread_t *thread, void *(*run)(void
     int rc = pthread_attr_init(&attributes);
     if (rc != 0)
         return rc;
-    /* The default of musl is only 128 KiB. */
+    /* musl's default stack size is only 128 KiB. */
     if (pthread_attr_getstacksize(&attributes, &stack_bytes) == 0 && stack_bytes < STACK_BYTES_MIN)
         (void)pthread_attr_setstacksize(&attributes, STACK_BYTES_MIN);
     sigset_t all, before;

@@ -1,7 +1,7 @@
 /* copies.c - Deliver the copies that compaction made in the place of their originals.
  *
- * The ready heap orders a copy by the seq of its original, but knows the copy only once the scan
- * has reached it. The scan therefore runs ahead when the order depends on an unread copy.
+ * The ready heap orders a copy by the seq of its original, but a copy enters the heap only when the
+ * scan reaches it. The scan therefore runs ahead when the order depends on an unread copy.
  *
  * I1. consumer->copies covers the position and the due time of every unread copy.
  * I2. Settling an original overwrites the due time in its mark. If a crash undoes that ack, the

@@ -5,8 +5,8 @@
  * position. If a producer died before publishing the head, the consumer turns the head into a gap.
  * If the producer died before flushing the head, the consumer flushes it.
  *
- * If several threads wait, a put wakes only one of them, and only one of them, the poller, checks
- * the queue at the usual short interval.
+ * If several threads wait, a put wakes only one of them. Likewise, only one thread, the poller,
+ * checks the queue at the usual short interval.
  *
  * I1. Under these policies, a gap is durable before the consumer passes it.
  * I2. A thread that stops waiting wakes another if there is more work than it will take itself.

@@ -166,7 +166,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     return step_published(consumer, out, error);
 }
 
-/* The scan keeps this much data on its way from the disk. The kernel truncates a request that
+/* The scan asks the kernel to read this much data ahead. The kernel truncates a request that
  * exceeds the device's readahead size, whose default is the size of one step. */
 #define READ_AHEAD_BYTES (8u << 20)
 #define READ_AHEAD_STEP (128u << 10)

@@ -651,7 +651,7 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* No file of a later segment has received a large body. See producer/body.c. */
+    /* No segment above this generation has received a large body. See producer/body.c. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

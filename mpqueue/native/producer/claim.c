@@ -173,7 +173,8 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     const uint64_t bit = 1ULL << chunk % 64;
     if (MPQ_LIKELY((*word & bit) != 0))
         return;
-    /* After a large body, expect another one, which is not written through the mapping. */
+    /* Do not prefault after a large body. The next body is probably large too, and large bodies are
+     * not written through the mapping. */
     if (((const struct mpq_frame *)(void *)(segment->base + claim->offset))->length >=
         MPQ_LARGE_BODY_BYTES)
         return;

@@ -32,7 +32,8 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
 #define MPQ_DEDUP_JOURNAL MPQ_CONTROL_MEMBERS
 
 /* Replaces the contents of the file with the keys numbered [1, end), without allocating disk space.
- * The keys are first made durable in the journal, because a crash can lose some in the file. */
+ * The keys are first made durable in the journal, because a crash during the overwrite can lose
+ * some of the keys in the file. */
 mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int journal_fd, uint64_t end,
                                     struct mpq_error *error);
 

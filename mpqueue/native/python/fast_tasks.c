@@ -1,9 +1,9 @@
 /* fast_tasks.c - Run get() and task_done() in C while one thread handles one item at a time.
  *
- * mpqueue/_core/tasks.py is the general path and contains all of the rules. When it has seen a
- * thread finish its only item, it opens the fast path for that thread and for the function that
- * called get(). Every call that the fast path does not recognize goes to the general path, which
- * first closes the fast path and takes over its item and counters.
+ * mpqueue/_core/tasks.py is the general path and contains all of the rules. When a thread finishes
+ * its only item, tasks.py opens the fast path for that thread and for the function that called
+ * get(). Every call that the fast path does not recognize goes to the general path, which first
+ * closes the fast path and takes over its item and counters.
  *
  * I1. While the fast path is open, `item` is the only unfinished item from get(), if there is one.
  * I2. The fast path acks only in the thread that got the item, and only while that thread is
@@ -312,8 +312,8 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 
 /* ---- FastMethod, the descriptor of Queue.get and Queue.task_done ----------------------------- */
 
-/* An ordinary C method would not do, because the general task_done() also considers the exception
- * that is active when the method is looked up. See unwinding.forwarding(). */
+/* These methods need a custom descriptor, because the general task_done() also considers the
+ * exception that is active when the method is looked up. See unwinding.forwarding(). */
 struct method_object {
     PyObject_HEAD struct state *state;
     enum fast_method method;

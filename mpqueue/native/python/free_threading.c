@@ -36,7 +36,8 @@ void section_end(struct section *section)
 
 void section_begin_unlocked(struct section *section)
 {
-    /* Detaching suspends all critical sections, and attaching resumes only the innermost one. */
+    /* Detaching the thread state suspends all critical sections, and attaching it resumes only the
+     * innermost one. */
     section_begin(section, false);
     PyEval_RestoreThread(PyEval_SaveThread());
 }

@@ -132,8 +132,8 @@ static enum step collector_step(struct consumer_object *self, struct collector *
     }
 }
 
-/* Sets or clears the `prefetched` flag of the collected items. It means that the application has
- * not received them yet. The flag prevents ack_up_to() in another thread from acking them while
+/* Sets or clears the `prefetched` flag of the collected items. The flag means that the application
+ * has not received them yet. It also prevents ack_up_to() in another thread from acking them while
  * this call waits for more items. */
 static void collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)

@@ -197,7 +197,7 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     const uint64_t position = mpq_load(pass->queue->control->active_held_position);
-    if (position == 0) { /* This ends early, because the window start passes delayed items. */
+    if (position == 0) { /* This scan is short, because the window start passes delayed items. */
         (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
         return;
     }

@@ -8,7 +8,8 @@
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
  *     each compacted segment frees more space than its copies take.
  * I2. There is space for the copies, because one of the max_segments segments is reserved for them.
- * I3. A reserve that has a ready item waits for one batch per BATCH_ITEMS items that it asks for.
+ * I3. A reserve that has a ready item waits for at most one batch of moves per BATCH_ITEMS items
+ *     that it asks for.
  */
 #include "retry/compaction.h"
 

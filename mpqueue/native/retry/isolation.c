@@ -1,10 +1,11 @@
 /* isolation.c - Retry an item alone before dead-lettering it for a consumer crash.
  *
  * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
- * an item that has reached max_attempts, but whose last attempt is unconfirmed for that reason (see
- * ack/attempts.c). A suspect is delivered again with no other item in flight, so only the item that
- * crashes the consumer again becomes a dead letter. If other items join a slow suspect and the
- * consumer crashes, the item remains a suspect. It gets at most MPQ_ISOLATION_ATTEMPTS attempts.
+ * an item that has reached max_attempts, but whose last attempt is unconfirmed because other items
+ * were in flight (see ack/attempts.c). A suspect is delivered again with no other item in flight,
+ * so only the item that crashes the consumer again becomes a dead letter. If other items join a
+ * slow suspect and the consumer crashes, the item remains a suspect. It gets at most
+ * MPQ_ISOLATION_ATTEMPTS attempts.
  *
  * I1. A suspect blocks other items for at most ISOLATION_NS, so neither a slow suspect nor an
  *     application that needs a second item causes a stall. The exception is an ordered consumer,

@@ -50,8 +50,8 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* A suspect remains one until it has had its attempt in isolation. An item becomes a suspect if
-     * its last attempt failed for an unknown cause while other items were in flight. */
+    /* An item remains a suspect until it has had its attempt in isolation. An item becomes a
+     * suspect if its last attempt failed for an unknown cause while other items were in flight. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
     if (count_attempt)

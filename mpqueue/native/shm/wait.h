@@ -41,7 +41,8 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
  * the others may be able to proceed too. */
 void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Acts as mpq_wake_next if the latest waiter used mpq_wait_arm_shared, and else as mpq_wake. */
+/* Acts as mpq_wake_next if the latest waiter used mpq_wait_arm_shared, and otherwise as
+ * mpq_wake. */
 void mpq_wake_some(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Like mpq_wait_sleep, but without an event that can end the sleep early. */

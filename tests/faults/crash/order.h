@@ -12,7 +12,8 @@ static inline bool is_in_order(const struct mpq_item *item, uint64_t *last)
     if (item->attempts > 2)
         return true;
     const bool copy = item->origin_seq != 0 && item->origin_seq < item->seq;
-    /* If its place has passed, a copy is delivered as soon as the consumer has read ahead to it. */
+    /* If the original's turn has passed, a copy is delivered as soon as the consumer has read ahead
+     * to it. */
     if (copy && item->origin_seq < *last)
         return item->seq >= *last;
     const uint64_t place = copy ? item->origin_seq : item->seq;

@@ -65,12 +65,13 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     if reached:
         text = f"puts are refused because the queue has reached {' and '.join(reached)}"
     elif refused:
-        # The size of the refused put is unknown, so raise every limit that is nearly as close.
+        # The size of the refused put is unknown, so suggest raising every limit that leaves at most
+        # four times as much space as the tightest one.
         reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
-            # A single large item may have been refused, which only a limit in bytes can do.
+            # Also name the tightest limit in bytes, which may have refused one large item.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)
