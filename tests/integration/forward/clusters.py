@@ -73,6 +73,9 @@ class Cluster:
         """Stall replication from the leader, which the caller must kill inside the block."""
         raise NotImplementedError
 
+    def tolerate_slow_nodes(self) -> None:
+        """Prevent failovers that are caused by load."""
+
     def stored(self, uuid: str) -> list[Stored]:
         """Return the queue's records on the current leader."""
         return self.leader().stored(uuid)  # type: ignore[no-any-return]
@@ -200,7 +203,6 @@ class RedisSentinel(_RedisDeployment):
         return group.master_for("main", password=PASSWORD)
 
     def tolerate_slow_nodes(self) -> None:
-        """Prevent failovers that are caused by load."""
         for sentinel in self.sentinels:
             sentinel.run("SENTINEL", "SET", "main", "down-after-milliseconds", 60_000)
 
@@ -271,7 +273,6 @@ class RedisCluster(_RedisDeployment):
         return redis.RedisCluster("127.0.0.1", self.nodes[0].port, password=PASSWORD)
 
     def tolerate_slow_nodes(self) -> None:
-        """Prevent failovers that are caused by load."""
         for node in self.nodes:
             node.run("CONFIG", "SET", "cluster-node-timeout", 60_000)
 

@@ -161,6 +161,7 @@ def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
             each.seal()
     for each in both:
         each.await_exit()
+    cluster.tolerate_slow_nodes()  # Reading the records back can block a server for seconds.
     cluster.leader()  # A busy machine may have caused one more failover, so forward again.
     for each in both:
         each.start_forwarder()
