@@ -19,6 +19,7 @@ from mpqueue._native import getpid
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
+from mpqueue.logging import watch
 
 _DEFERRED_MAX = 100
 _IDLE = (0, 0)
@@ -212,6 +213,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         try:
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
+            if watch.is_retried(record):
+                self.handleError(record)
+                return
             self.dropped += 1
             self._unreported_drops += 1
             if self._unreported_drops == 1:

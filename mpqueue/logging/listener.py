@@ -22,6 +22,7 @@ import select
 import sys
 import threading
 import time
+from queue import Full
 from typing import Any, Self
 
 import mpqueue
@@ -315,7 +316,7 @@ class QueueListener(logging.handlers.QueueListener):
         """
         if not any(map(_may_be_outage, errors)):
             return False
-        if any(isinstance(error, OSError) and error.errno in _DISK_FULL for error in errors):
+        if any(map(_is_out_of_space, errors)):
             return True
         probe = records.from_item(item)  # Keeps the fields that formatters and filters need.
         probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
@@ -369,7 +370,13 @@ class QueueListener(logging.handlers.QueueListener):
                 watch.write(handler, record)
 
 
+def _is_out_of_space(error: BaseException) -> bool:
+    return isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL)
+
+
 def _may_be_outage(error: BaseException) -> bool:
+    if isinstance(error, Full):
+        return True
     if isinstance(error, OSError):
         return error.errno != errno.EMSGSIZE
     return any(base.__name__ in _OUTAGE_NAMES for base in type(error).__mro__)

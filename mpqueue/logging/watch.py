@@ -1,8 +1,9 @@
 """Detect the failures that logging handlers hide when a listener passes them a record.
 
-A handler can dispatch a record to any logger, so every handler in the process is watched. Each
-handler's methods are wrapped while at least one listener runs. The wrappers have an effect only in
-a thread that is inside `Watch.run()` or `flush()`.
+A handler can dispatch a record to any logger, so every handler in the process is watched. Its
+methods are wrapped while at least one listener runs. The wrappers have an effect only in a thread
+that is inside `Watch.run()` or `flush()`. A handler that is created during such a call is wrapped
+until the call ends.
 """
 
 from __future__ import annotations
@@ -52,13 +53,14 @@ class Attempt:
     """One attempt to write a record. Handlers are identified by their id()."""
 
     __slots__ = (
+        "adopted",
         "batch",
         "buffered",
         "buffering",
-        "created",
         "errors",
         "failed",
         "nested",
+        "record",
         "skipped",
         "succeeded",
     )
@@ -68,7 +70,8 @@ class Attempt:
         self.batch = batch  # Whether flush() will be called for this attempt.
         # The handlers that accepted the record and await that call, each with the record.
         self.buffered: dict[int, tuple[Any, logging.LogRecord]] = {}
-        self.created: float | None = None  # The creation time identifies copies of the record.
+        self.record: Any = None
+        self.adopted: list[int] = []  # The handlers that were created during this attempt.
         self.errors: list[BaseException] = []
         self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
         self.failed: tuple[int, ...] = ()
@@ -120,34 +123,70 @@ class _Wrapped:
 
 _attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
 _wrapped: dict[int, _Wrapped] = {}
-_lock = threading.Lock()
-os.register_at_fork(after_in_child=_lock._at_fork_reinit)  # type: ignore[attr-defined]
+# A separate lock could deadlock, because logging holds this one while it creates handlers.
+_lock = logging._lock  # type: ignore[attr-defined]
 os.register_at_fork(after_in_child=_attempts.clear)
+
+
+def _wrap(handler: logging.Handler) -> None:
+    if id(handler) not in _wrapped:
+        _wrapped[id(handler)] = _Wrapped(handler)
+    _wrapped[id(handler)].watchers += 1
+
+
+def _unwrap(key: int) -> None:
+    _wrapped[key].watchers -= 1
+    if not _wrapped[key].watchers:
+        _wrapped.pop(key).restore()
+
+
+def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
+    """Register a new handler with logging, and watch it for the attempts that are running."""
+    with _lock:
+        register(handler)
+        for attempt in _attempts.copy().values():
+            attempt.adopted.append(id(handler))
+            _wrap(handler)
+
+
+def _end(thread: int, attempt: Attempt) -> None:
+    _attempts.pop(thread, None)
+    if attempt.adopted:
+        with _lock:
+            for key in attempt.adopted:
+                _unwrap(key)
+
+
+@functools.cache
+def _watch_new_handlers() -> None:
+    module: Any = logging
+    module._addHandlerRef = functools.partial(_adopt, module._addHandlerRef)
 
 
 class Watch:
     """The handlers that one listener watches."""
 
     def __init__(self) -> None:
+        _watch_new_handlers()
         self._watched: set[int] = set()
         self._newest: list[weakref.ref[logging.Handler]] | None = None
         self._handlers: object = None
 
     def run(self, listener: Any, record: logging.LogRecord, attempt: Attempt) -> None:
         """Call `listener.handle(record)`, and store the outcome in `attempt`."""
-        newest = logging._handlerList[-1:]  # type: ignore[attr-defined]
-        if newest != self._newest or listener.handlers is not self._handlers:
-            self._refresh(listener.handlers)
-        attempt.created = record.created
+        attempt.record = record
         thread = threading.get_ident()
         _attempts[thread] = attempt
         try:
+            newest = logging._handlerList[-1:]  # type: ignore[attr-defined]
+            if newest != self._newest or listener.handlers is not self._handlers:
+                self._refresh(listener.handlers)
             if (result := listener.handle(record)) is not None:
                 attempt.check(listener, "handle", result)
         except Exception as error:  # Raised by prepare() or by an overridden handle().
             attempt.errors.append(error)
         finally:
-            _attempts.pop(thread, None)
+            _end(thread, attempt)
         if attempt.errors:
             _refuse_asynchronous(attempt)
             for key in attempt.failed:
@@ -166,13 +205,9 @@ class Watch:
         current = {id(handler): handler for handler in handlers}
         with _lock:
             for key in current.keys() - self._watched:
-                if key not in _wrapped:
-                    _wrapped[key] = _Wrapped(current[key])
-                _wrapped[key].watchers += 1
+                _wrap(current[key])
             for key in self._watched - current.keys():
-                _wrapped[key].watchers -= 1
-                if not _wrapped[key].watchers:
-                    _wrapped.pop(key).restore()
+                _unwrap(key)
         self._watched = set(current)
 
     def close(self) -> None:
@@ -215,10 +250,11 @@ def flush(attempts: list[Attempt]) -> set[int]:
         except Exception as error:
             _report(attempt, handler, record, error)
         finally:
-            _attempts.pop(thread, None)
+            _end(thread, attempt)
         _refuse_asynchronous(attempt)
         # A handler that failed on the last record may have discarded its whole buffer.
-        if not attempt.errors and key not in attempts[-1].failed:
+        unbuffered = isinstance(handler, logging.handlers.QueueHandler)
+        if not attempt.errors and (unbuffered or key not in attempts[-1].failed):
             flushed.add(key)
     return flushed
 
@@ -257,15 +293,18 @@ def _handle(
     attempt = _attempts.get(threading.get_ident())
     if attempt is None:
         return method(record)
-    # A different record is always written. Its errors count for the current attempt, because it may
-    # carry the same message.
-    key, is_current = id(handler), getattr(record, "created", None) == attempt.created
+    # The creation time identifies copies of the record. Another record is never skipped.
+    key = id(handler)
+    is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
     if not (is_current or attempt.buffering):
-        return method(record)
+        # A handler that holds records of the batch may write them now, so its errors count.
+        if (policy == "batch" and attempt.batch) or _quotes(record, attempt.record):
+            return method(record)
+        return _handle_unrelated(attempt, method, record)
     if is_current and key in attempt.skipped:
         return True
     # A nested handler is flushed now, because a retry would skip the outer handler.
-    defer = policy == "batch" and attempt.batch and not attempt.nested
+    defer = policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
     before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
     attempt.nested = True
     attempt.buffering |= defer
@@ -284,9 +323,34 @@ def _handle(
         attempt.failed += (key,)
     elif defer:
         attempt.buffered[key] = handler, record
-    elif is_current:
+    elif is_current and key not in attempt.adopted:  # The id of a temporary handler is reused.
         attempt.succeeded += (key,)
     return emitted
+
+
+def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:
+    """Return whether `record` contains the message of `queued`, as when a handler logs it again."""
+    try:
+        return (message := queued.getMessage()) != "" and message in record.getMessage()
+    except Exception:  # The arguments do not match the format.
+        return False
+
+
+def _handle_unrelated(attempt: Attempt, method: Callable[..., Any], record: Any) -> Any:
+    """Write a record that was logged during an attempt, and disregard any hidden failure."""
+    before = len(attempt.errors)
+    try:
+        return method(record)
+    finally:
+        del attempt.errors[before:]
+
+
+def is_retried(record: logging.LogRecord) -> bool:
+    """Return whether a listener keeps `record` queued if the running handler reports a failure."""
+    if (attempt := _current()) is None:
+        return False
+    queued = attempt.record
+    return attempt.buffering or record.created == queued.created or _quotes(record, queued)
 
 
 def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

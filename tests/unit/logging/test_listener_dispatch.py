@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from conftest import OpenQueue
+from mpqueue import Queue
 from mpqueue.logging import QueueHandler, QueueListener
 
 
@@ -63,3 +65,45 @@ def test_records_stay_queued_until_they_are_written(
     with QueueListener(q, routes[route]):
         pass
     assert (len(q), stream.text) == (0, "text\n")
+
+
+class Calls(logging.Handler):
+    def __init__(self, function: Any) -> None:
+        super().__init__()
+        self.function = function
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.function(record)
+
+
+def listen(q: Any, handler: logging.Handler, records: int = 3) -> tuple[int, int]:
+    """Pass new records to a handler. Return the numbers of queued and dead-lettered records."""
+    for number in range(records):
+        fields = {"name": "a", "msg": f"text {number}", "levelno": 40}
+        QueueHandler(q).handle(logging.makeLogRecord(fields))
+    with QueueListener(q, handler):
+        pass
+    return len(q), len(q.dead)
+
+
+@pytest.mark.parametrize("method", ["handle", "emit"])
+def test_a_handler_that_is_created_on_demand_is_watched(open_queue: OpenQueue, method: str) -> None:
+    router = Calls(lambda record: getattr(logging.StreamHandler(Stream()), method)(record))
+    assert listen(open_queue(), router) == (3, 0)
+
+
+@pytest.mark.parametrize(("text", "queued"), [("POST 200", 0), ("tenant: {}", 3)])
+def test_a_failure_to_write_another_record_counts_only_if_it_has_the_message(
+    open_queue: OpenQueue, logger: logging.Logger, text: str, queued: int
+) -> None:
+    logger.addHandler(logging.StreamHandler(Stream()))
+    handler = Calls(lambda record: logger.error(text.format(record.getMessage())))
+    assert listen(open_queue(), handler) == (queued, 0)
+
+
+def test_a_full_destination_queue_is_an_outage(open_queue: OpenQueue, tmp_path: Path) -> None:
+    q = open_queue()
+    with Queue(tmp_path / "destination", capacity=1) as destination:
+        handler = QueueHandler(destination, timeout=0)
+        assert listen(q, handler) == listen(q, handler, records=0) == (2, 0)
+        assert (len(destination), handler.dropped) == (1, 0)
