@@ -36,7 +36,17 @@ from mpqueue._util import descriptors
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
 
-Kind = Literal["ready", "start_failed", "finished", "failed", "retry", "rejected", "undecodable"]
+Kind = Literal[
+    "ready",
+    "start_failed",
+    "finished",
+    "failed",
+    "retry",
+    "rejected",
+    "undecodable",
+    "compressing",  # The worker has a compressed file open. `cause` is its description.
+    "exiting",  # The worker has written its output, or `cause` says why it could not.
+]
 
 
 class Report(NamedTuple):

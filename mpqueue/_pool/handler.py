@@ -12,6 +12,7 @@ import signal
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -46,7 +47,7 @@ def main(application: Application, end: WorkerEnd, method: str, inherited: outpu
         output.after_fork()
     _configure_process(end)
     _serve(application, end, inherited)
-    output.finalize(inherited)
+    end.send(Report("exiting", cause="; ".join(output.finalize(inherited))))
 
 
 def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
@@ -65,7 +66,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
             cause = f"cannot {step} {getattr(name, '__qualname__', name)}: {_summarize(error)}"
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
-        files = inherited + output.regular_files()
+        files = output.OpenFiles(inherited)
         end.send(Report("ready"))
         pid = os.getpid()
         try:
@@ -82,9 +83,13 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
 
 
 def _run_jobs(
-    end: WorkerEnd, codec: Any, handler: Callable[..., Any], caller: _Caller, files: output.Files
+    end: WorkerEnd,
+    codec: Any,
+    handler: Callable[..., Any],
+    caller: _Caller,
+    files: output.OpenFiles,
 ) -> None:
-    pid = os.getpid()
+    pid, first = os.getpid(), True
     for position, record in end.jobs():
         value = record[0]
         if codec is not None:
@@ -100,7 +105,11 @@ def _run_jobs(
         try:
             if (result := handler(value)) is not None:
                 caller.finish(result)
-            output.flush(files)
+            files.flush()
+            # Search the heap only once. By now, a file that is opened on first use exists too.
+            if first and (path := output.compressed_file()):
+                end.send(Report("compressing", cause=path))
+            first = False
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
@@ -152,6 +161,8 @@ def _check_handler(handler: Callable[..., Any]) -> None:
     """Reject a handler that would fail for every job, or would never run its body."""
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise TypeError("calling a generator function does not run it; use an ordinary function")
+    if inspect.isclass(handler) and any("__call__" in vars(base) for base in handler.__mro__):
+        raise TypeError("calling a class does not run its __call__() method; use an instance")
     try:
         signature = inspect.signature(handler, follow_wrapped=False)
     except ValueError:  # Some built-in functions have no signature.
@@ -170,12 +181,18 @@ class _Caller:
     _runner: asyncio.Runner | None = None
 
     def finish(self, result: object) -> None:
-        """Await `result` if it is awaitable."""
+        """Wait for `result` if it stands for unfinished work, and raise that work's exception."""
         if inspect.isawaitable(result):
             import asyncio
 
             self._runner = self._runner or asyncio.Runner()
             self.finish(self._runner.run(_await(result)))  # A wrapper may omit its `await`.
+        elif isinstance(result, Future):
+            self.finish(result.result())
+        elif (pool := sys.modules.get("multiprocessing.pool")) and isinstance(
+            result, pool.AsyncResult
+        ):
+            self.finish(result.get())
         elif inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError("the handler returned a generator, which was never run")
 

@@ -1,6 +1,6 @@
 """Keep the output of acked jobs from being lost in a worker's buffers.
 
-Files that are open when a worker becomes ready are flushed after every job. The remaining output is
+Regular files are flushed after every job, whenever they were opened. The remaining output is
 written when the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this
 module performs the steps of a normal exit, but only for the worker's own objects. Finalizing the
 whole interpreter would also close connections and delete files that belong to the supervisor.
@@ -9,7 +9,9 @@ whole interpreter would also close connections and delete files that belong to t
 from __future__ import annotations
 
 import atexit
+import builtins
 import contextlib
+import functools
 import gc
 import io
 import logging
@@ -22,10 +24,9 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from mpqueue._util import log
-
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _FILE = io.IOBase.__base__  # The base of all file classes. Testing for it runs no Python code.
+_COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
 
 Files = list["weakref.ref[Any]"]
 
@@ -56,14 +57,63 @@ def regular_files() -> Files:
     return [weakref.ref(file) for file in _find_files(_is_regular) if type(file) is not io.FileIO]
 
 
-def flush(files: Files) -> None:
-    """Flush stdout and those of `files` that are still open."""
-    opened: list[Any] = [sys.stdout, *[reference() for reference in files]]
-    for file in opened:
-        try:
-            file.flush()
-        except (AttributeError, ValueError):  # The file was collected, closed or detached.
-            continue
+def compressed_file() -> str:
+    """Describe an open compressed file, which only closing completes. Return "" if none exists."""
+    found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
+    for file in found:
+        with contextlib.suppress(AttributeError, OSError):  # It may write to memory.
+            return os.readlink(f"/proc/self/fd/{file.fileno()}")
+    return ""
+
+
+class _RecordingOpen:
+    """A replacement for open(). Like the original, it is not bound as a class attribute."""
+
+    def __init__(self, opened: Files) -> None:
+        self._open, self._opened = builtins.open, opened
+        functools.update_wrapper(self, self._open)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        file = self._open(*args, **kwargs)
+        if type(file) is not io.BufferedReader:
+            self._opened.append(weakref.ref(file))
+        return file
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+class OpenFiles:
+    """The regular files that a worker has open for writing.
+
+    Searching the heap after every job would be too slow, so open() is wrapped to record new files.
+    """
+
+    def __init__(self, inherited: Files) -> None:
+        self._files = inherited + regular_files()
+        self._new: Files = []
+        builtins.open = io.open = _RecordingOpen(self._new)
+
+    def flush(self) -> None:
+        """Flush stdout and the files."""
+        if self._new:
+            self._files = [each for each in self._files if _needs_flush(each())]
+            while self._new:
+                if _needs_flush((reference := self._new.pop())()):
+                    self._files.append(reference)
+        opened: list[Any] = [sys.stdout, *[reference() for reference in self._files]]
+        for file in opened:
+            try:
+                file.flush()
+            except (AttributeError, ValueError):  # The file was collected, closed or detached.
+                continue
+
+
+def _needs_flush(file: Any) -> bool:
+    try:
+        return _is_regular(file) and file.writable()
+    except (OSError, ValueError):  # The file was closed or detached.
+        return False
 
 
 def before_fork() -> Files:
@@ -88,26 +138,45 @@ def after_fork() -> None:
     atexit.register(multiprocessing.util._exit_function)  # type: ignore[attr-defined]
 
 
-def finalize(inherited: Files) -> None:
-    """Wait for threads, run the exit functions and write out all files, as a normal exit does."""
+def finalize(inherited: Files) -> list[str]:
+    """Wait for threads, run the exit functions and write out all files, as a normal exit does.
+
+    Return a description of each step that failed.
+    """
     # Flush regular files first, because the worker is killed if a later step takes too long.
-    _call_each("flush", _find_files(_is_regular))
+    failures = _call_each("flush", _find_files(_is_regular))
     threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
+    failures += _run_exit_functions()
     # A compressed file is complete only after it has been closed. Close the outer layers first.
     layered = _find_files(lambda file: not _is_plain(file))
     layered.sort(key=lambda file: not isinstance(file, io.TextIOWrapper))
-    _call_each("flush", layered)
-    _call_each("close", layered)
-    _call_each("flush", filter(None, (reference() for reference in inherited)))
-    _call_each("flush", _find_files(_is_plain))
+    failures += _call_each("flush", layered)
+    failures += _call_each("close", layered)
+    failures += _call_each("flush", filter(None, (reference() for reference in inherited)))
+    failures += _call_each("flush", _find_files(_is_plain))
+    return list(dict.fromkeys(failures))
 
 
-def _call_each(method: str, files: Iterable[Any]) -> None:
+def _run_exit_functions() -> list[str]:
+    failures, previous = [], sys.unraisablehook
+
+    def record(event: Any) -> None:
+        if "atexit" in (event.err_msg or ""):
+            failures.append(f"an atexit function raised {event.exc_type.__name__}")
+        previous(event)
+
+    sys.unraisablehook = record
+    atexit._run_exitfuncs()
+    return failures
+
+
+def _call_each(method: str, files: Iterable[Any]) -> list[str]:
+    failures = []
     for file in files:
         try:
             getattr(file, method)()
         except ValueError:  # The file has been closed.
             continue
         except Exception as error:
-            log.warn("a worker could not %s %r at exit: %s", method, file, error)
+            failures.append(f"it could not {method} {getattr(file, 'name', file)!r}: {error}")
+    return failures

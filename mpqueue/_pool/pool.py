@@ -33,7 +33,7 @@ class WorkerPool(Generic[T]):
     worker process has finished it, so every job runs at least once. The outcome of the handler
     settles the item:
 
-    - Returning acks the item. The return value is ignored.
+    - Returning acks the item. If the handler returns an awaitable or a future, its outcome counts.
     - Raising an exception is a failed attempt. The job is retried after the backoff, or is
       dead-lettered with its traceback if it has no attempts left.
     - A crash of the worker or a timeout is also a failed attempt. The worker is replaced.
@@ -56,6 +56,8 @@ class WorkerPool(Generic[T]):
             queue's `backoff` option.
         grace: The seconds that running jobs get to finish in a shutdown, or None for no limit. Jobs
             still running after that are killed and stay queued. The attempt is not counted.
+            The workers and their subprocesses get the rest of this time to exit, and at least 5
+            seconds.
         wait: The seconds to stand by while another process is the consumer. Use `math.inf` to start
             a new pool before stopping the old one.
         initializer: A function, or its name, that each worker calls before it loads the handler.

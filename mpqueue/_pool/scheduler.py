@@ -35,9 +35,19 @@ from mpqueue.exceptions import WorkerStartError
 BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
 BATCH_BYTES = 1 << 20
-QUIT_SECONDS = 5.0  # How long an idle worker may take to exit.
+QUIT_SECONDS = 5.0  # The time that a worker gets to exit, even if less of the grace period is left.
+LINGER_POLL_SECONDS = 0.05
 # The pool stops after KILLED_STARTS * processes workers in a row are killed during startup.
 KILLED_STARTS = 10
+
+_SLOW_EXIT = (
+    "it was killed because it did not exit in time; check its threads and atexit functions, or "
+    "increase the grace period"
+)
+_SLOW_SUBPROCESSES = (
+    "its subprocesses were killed because they did not exit in time; stop them in an atexit "
+    "function, or increase the grace period"
+)
 
 
 @dataclass(frozen=True)
@@ -67,6 +77,7 @@ class Scheduler(Supervisor):
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
         self._batch_size = 1
         self._killed_starts = 0
+        self._stopped_at = math.inf
 
     def busy(self) -> list[Worker]:
         return [worker for worker in self._workers if worker.working]
@@ -81,14 +92,18 @@ class Scheduler(Supervisor):
                 self._active[worker] = None
 
             yield worker.channel.fileno(), select.POLLIN, activate
-            yield worker.exit_descriptor, select.POLLIN, activate
+            if not worker.lingering:
+                yield worker.exit_descriptor, select.POLLIN, activate
 
     def next_deadline(self) -> float:
         if len(self._workers) < self._staffing.processes and not self.stopping:
             return 0.0
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
-        quits = (worker.quit_by for worker in self._workers if not worker.canceled)
-        return min(super().next_deadline(), math.inf, *recalls, *quits)
+        return min(super().next_deadline(), self._next_exit_check(), *recalls)
+
+    def stop(self, error: Exception | None = None) -> None:
+        self._stopped_at = min(self._stopped_at, time.monotonic())
+        super().stop(error)
 
     # ---- distributing jobs
 
@@ -135,20 +150,17 @@ class Scheduler(Supervisor):
     def collect(self) -> None:
         active, self._active = self._active, {}
         for worker in active:
-            if worker.has_exited():
+            if worker.has_exited() and not worker.quitting:
                 self._remove(worker)
             else:
                 self._receive(worker)
+        self._check_exits()
         now = time.monotonic()
         for worker in self._workers:
             if worker.working and not worker.recalled and now >= worker.sent_at + RECALL_SECONDS:
                 self._recall(worker)
             if worker.idle and worker.tasks_left <= 0:
-                worker.quit(QUIT_SECONDS)
-            elif now >= worker.quit_by and not worker.canceled:
-                self._report_slow_exit(worker)
-                worker.canceled = True
-                worker.signal(signal.SIGKILL)
+                self._quit(worker)
         # Start one process per step, so that deadlines are met while many are being replaced.
         if len(self._workers) < self._staffing.processes and not self.stopping:
             self._start_worker()
@@ -162,6 +174,10 @@ class Scheduler(Supervisor):
                 if report.details:
                     error.add_note(report.details.rstrip())
                 self.stop(error)
+            elif report.kind == "compressing":
+                worker.compressed_file = report.cause
+            elif report.kind == "exiting":
+                worker.exit_failure = report.cause
             elif report.kind == "finished":
                 self._finish_batch(worker)
             else:
@@ -206,13 +222,19 @@ class Scheduler(Supervisor):
         except OSError as error:
             self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
 
-    def _remove(self, worker: Worker) -> None:
-        """Reap a worker. A job that it was running fails, unless the job was canceled."""
+    def _remove(self, worker: Worker, failure: str = "") -> None:
+        """Reap a worker. A job that it was running fails, unless the job was canceled.
+
+        `failure` says why a worker that is quitting, or its subprocesses, must be killed.
+        """
         self._workers.remove(worker)
         with contextlib.closing(worker):
             code = worker.reap()
             self._receive(worker)
             cause = self.describe_exit(worker, code)
+            if failure := _lost_output(worker, code, cause, failure):
+                self.summary.unclean_exits += 1
+                self.monitor.report(f"worker {worker.pid} may have lost output: {failure}")
             if worker.working:
                 self._recall(worker)
                 if worker.canceled:
@@ -223,12 +245,25 @@ class Scheduler(Supervisor):
             elif not (worker.ready or self.stopping):
                 self._start_failed(code, cause)
 
-    def _report_slow_exit(self, worker: Worker) -> None:
-        if not (worker.canceled or worker.has_exited()):
-            self.monitor.report(
-                f"worker {worker.pid} is being killed because it did not exit within "
-                f"{QUIT_SECONDS:g} seconds; check its threads and atexit functions"
-            )
+    def _quit(self, worker: Worker) -> None:
+        """Give an idle worker and its subprocesses the rest of the grace period to exit."""
+        grace = math.inf if self.policy.grace is None else self.policy.grace
+        used = max(0.0, time.monotonic() - self._stopped_at)
+        worker.quit(max(grace - used, QUIT_SECONDS))
+
+    def _next_exit_check(self) -> float:
+        soon = time.monotonic() + LINGER_POLL_SECONDS
+        checks = (soon if worker.lingering else worker.quit_by for worker in self._workers)
+        return min(checks, default=math.inf)
+
+    def _check_exits(self, kill: bool = False) -> None:
+        """Remove the quitting workers that have finished, and kill those that are out of time."""
+        for worker in [each for each in self._workers if each.quitting]:
+            worker.lingering = worker.has_exited()
+            if worker.lingering and not worker.has_subprocesses():
+                self._remove(worker)
+            elif kill or time.monotonic() >= worker.quit_by:
+                self._remove(worker, _SLOW_SUBPROCESSES if worker.lingering else _SLOW_EXIT)
 
     def _start_failed(self, code: int, cause: str) -> None:
         # Replace a worker that received SIGKILL or SIGTERM, because the signal may be unrelated to
@@ -247,21 +282,30 @@ class Scheduler(Supervisor):
             self._remove(worker)
         for worker in self._workers:
             if worker.idle:
-                worker.quit(QUIT_SECONDS)
+                self._quit(worker)
         try:
-            while waiting := [each for each in self._workers if each.quit_by < math.inf]:
-                until = max(worker.quit_by for worker in waiting)
-                if self.shutdown.immediate:
-                    break
-                if time.monotonic() >= until:
-                    for worker in waiting:
-                        self._report_slow_exit(worker)
-                    break
-                self.sleep(until)
-                for worker in list(self._workers):
-                    worker.channel.receive()
-                    if worker.has_exited():
-                        self._remove(worker)
+            for worker in [each for each in self._workers if not each.quitting]:
+                self._remove(worker)
+            while self._workers and not self.shutdown.immediate:
+                self.sleep(self._next_exit_check())
+                for worker in self._workers:
+                    self._receive(worker)
+                self._check_exits()
         finally:
+            self._check_exits(kill=True)
             for worker in list(self._workers):
                 self._remove(worker)
+
+
+def _lost_output(worker: Worker, code: int, cause: str, killed: str) -> str:
+    """Return why the output of a reaped worker's acked jobs may be incomplete, or ""."""
+    if worker.exit_failure is not None:
+        return "; ".join(filter(None, (worker.exit_failure, killed * worker.lingering)))
+    if worker.quitting:
+        return killed or (f"it died while it was exiting ({cause})" if code else "")
+    if worker.compressed_file:
+        return (
+            f"it ended ({cause}) without closing {worker.compressed_file}, so that file is "
+            "incomplete; close a compressed file before the handler returns"
+        )
+    return ""

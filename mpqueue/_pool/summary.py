@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mpqueue._pool import CORRUPT, DEAD_LETTERS, UNDECODABLE
+from mpqueue._pool import CORRUPT, DEAD_LETTERS, IO_ERROR, UNDECODABLE
 from mpqueue._util.plural import count
 
 
@@ -19,6 +19,8 @@ class Summary:
         undecodable: The number of items that could not be decoded. They were dead-lettered.
         corrupt: The number of times that corrupt data was skipped.
         signal: The number of the signal that ended the run, or 0.
+        unclean_exits: The number of workers that may have lost output of acked jobs when they
+            ended, for example because an `atexit` function failed or a subprocess was killed.
     """
 
     __module__ = "mpqueue"
@@ -29,12 +31,15 @@ class Summary:
     undecodable: int = 0
     corrupt: int = 0
     signal: int = 0
+    unclean_exits: int = 0
 
     @property
     def exit_code(self) -> int:
-        """The status with which `mpqueue work` would exit. It is 0 if every job succeeded."""
+        """The status with which `mpqueue work` would exit. It is 0 if nothing failed."""
         if self.signal:
             return 128 + self.signal
+        if self.unclean_exits:
+            return IO_ERROR
         if self.corrupt:
             return CORRUPT
         if self.undecodable:
@@ -42,7 +47,10 @@ class Summary:
         return DEAD_LETTERS if self.dead_lettered else 0
 
     def __str__(self) -> str:
-        return (
+        text = (
             f"{self.done} done, {count(self.failed, 'failed attempt')}, "
             f"{count(self.dead_lettered, 'dead letter')}"
         )
+        if self.unclean_exits:
+            text += f", {count(self.unclean_exits, 'unclean worker exit')}"
+        return text

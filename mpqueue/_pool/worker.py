@@ -8,6 +8,7 @@ import os
 import select
 import signal
 import time
+from pathlib import Path
 from typing import Any
 
 from mpqueue._core.consumer import Item
@@ -44,6 +45,14 @@ class Worker(Child):
         self._exited = False
         self.ready = False
         """Whether the process has loaded the application."""
+        self.quitting = False
+        """Whether the process has been told to quit."""
+        self.exit_failure: str | None = None
+        """Why the process could not write its output at exit, "" if it could, or None so far."""
+        self.compressed_file = ""
+        """The path of a compressed file that the process keeps open, if any."""
+        self.lingering = False
+        """Whether the process has quit, but its subprocesses are still running."""
         self.quit_by = math.inf
         """The monotonic time at which to kill a process that has been told to quit."""
         self.tasks_left = tasks
@@ -60,7 +69,7 @@ class Worker(Child):
     @property
     def idle(self) -> bool:
         """Whether the process is waiting for a batch."""
-        ending = self.timed_out or self.canceled or self.quit_by < math.inf
+        ending = self.timed_out or self.canceled or self.quitting
         return self.ready and not (self.working or ending)
 
     def send(self, items: list[Item[Any]]) -> None:
@@ -95,7 +104,7 @@ class Worker(Child):
 
     def quit(self, seconds: float) -> None:
         """Tell an idle process to exit within `seconds`."""
-        self.quit_by = time.monotonic() + seconds
+        self.quitting, self.quit_by = True, time.monotonic() + seconds
         self.channel.send_tokens(QUIT)
 
     def signal(self, number: int) -> None:
@@ -112,6 +121,21 @@ class Worker(Child):
             poller.register(self.exit_descriptor, select.POLLIN)
             self._exited = bool(poller.poll(0))
         return self._exited
+
+    def has_subprocesses(self) -> bool:
+        """Return whether any process is left in the group of a worker that has exited."""
+        self._process.join()
+        try:
+            os.killpg(self.pid, 0)
+        except OSError:
+            return False
+        # Zombies are members too, and the first process of a container may never reap them.
+        for path in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError, ValueError):
+                state, _, group = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
+                if int(group) == self.pid and state != b"Z":
+                    return True
+        return False
 
     def reap(self) -> int:
         """Kill whatever is left of the process group, and return the exit status."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from mpqueue import exceptions
 from mpqueue._pool import CORRUPT as CORRUPT
 from mpqueue._pool import DEAD_LETTERS as DEAD_LETTERS
+from mpqueue._pool import IO_ERROR as IO_ERROR
 from mpqueue._pool import UNDECODABLE as UNDECODABLE
 
 OK = 0
@@ -17,7 +18,6 @@ SEALED = 3
 BUSY = 4
 FULL = 6
 REFUSED = 7
-IO_ERROR = 74
 TIMEOUT = 124
 
 DESCRIPTIONS = (
@@ -31,7 +31,7 @@ DESCRIPTIONS = (
     ("7", "the queue is missing, or its version, options or key do not match"),
     ("8", "an item cannot be decoded or decrypted"),
     ("9", "an item was dead-lettered, or `relay` refused a row"),
-    ("74", "I/O error on the queue, stdin or stdout"),
+    ("74", "I/O error on the queue, stdin or stdout, or a worker's output is incomplete"),
     ("124", "a timeout expired"),
     ("130, 143", "interrupted by SIGINT (130) or SIGTERM (143)"),
     ("141", "the reader of stdout closed the pipe"),

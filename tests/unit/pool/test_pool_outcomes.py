@@ -126,7 +126,8 @@ def test_a_worker_that_is_killed_while_starting_is_replaced(rig: Rig) -> None:
 def test_workers_that_do_not_quit_are_killed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0.01)
     rig.put("thread", "thread")
-    assert rig.run(processes=1, max_tasks_per_worker=1).done == 2
+    summary = rig.run(processes=1, max_tasks_per_worker=1, grace=0.01)
+    assert (summary.done, summary.unclean_exits) == (2, 2)
     assert not any(Path(f"/proc/{run['pid']}").exists() for run in rig.runs())
 
 

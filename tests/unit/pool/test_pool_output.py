@@ -1,11 +1,19 @@
 """The output of an acked job does not stay in the buffers of a worker."""
 
+import atexit
 import gzip
+import os
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
+
+import mpqueue
+from conftest import OpenQueue
 
 SCRIPT = """
 import atexit, gzip, os, sys, tempfile, mpqueue
@@ -59,3 +67,84 @@ def test_a_worker_exits_like_a_normal_program(tmp_path: Path, method: str) -> No
 def test_a_crash_does_not_discard_the_output_of_earlier_jobs(tmp_path: Path) -> None:
     assert run(tmp_path, "fork", "a", "crash").startswith("a")
     assert [(tmp_path / name).read_text() for name in ("early", "out")] == ["header\na", "a"]
+    assert (tmp_path / "late").read_text() == "a"
+
+
+kept: list[Any] = []
+FORK = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
+
+def work(q: mpqueue.Queue, handler: Any, jobs: int = 1, **options: Any) -> mpqueue.Summary:
+    q.put_many([b"%d" % number for number in range(jobs)])
+    options = {"processes": 1, "start_method": "fork", "max_attempts": 1, **options}
+    return mpqueue.WorkerPool(q, handler, **options).run(until_empty=True)
+
+
+@FORK
+@pytest.mark.parametrize("max_tasks", [None, 1])
+def test_exit_functions_and_subprocesses_get_the_grace_period(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_tasks: int | None
+) -> None:
+    def handle(value: bytes) -> None:
+        command = "sort | (sleep 0.1; cat >> out)"
+        kept.append(subprocess.Popen(command, shell=True, stdin=subprocess.PIPE, cwd=tmp_path))
+        atexit.register(kept[-1].stdin.write, value)
+        atexit.register(time.sleep, 0.02)
+
+    monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0)
+    assert work(open_queue(), handle, 2, max_tasks_per_worker=max_tasks).exit_code == 0
+    assert sorted((tmp_path / "out").read_text().split()) == ["0", "1"]
+
+
+@FORK
+@pytest.mark.parametrize(
+    ("handler", "grace", "message"),
+    [
+        (lambda _: kept.append(subprocess.Popen(["sleep", "60"])), 0.3, "killed"),
+        (lambda _: atexit.register(time.sleep, 60), 0.05, "did not exit in time"),
+        (lambda _: atexit.register(int, "x"), None, "raised ValueError"),
+        (lambda _: atexit.register(os._exit, 3), None, "exit status 3"),
+        (lambda _: kept.append(gzip.open("/dev/full", "wb")), None, "No space"),
+    ],
+)
+def test_an_unclean_exit_is_not_a_success(
+    open_queue: OpenQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    handler: Any,
+    grace: float | None,
+    message: str,
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0)
+    summary = work(open_queue(), handler, grace=grace)
+    assert (summary.done, summary.unclean_exits, summary.exit_code) == (1, 1, 74)
+    assert message in caplog.text
+
+
+@FORK
+def test_a_crash_with_an_open_compressed_file_is_reported(
+    open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def handle(value: bytes) -> None:
+        if kept:
+            os._exit(1)
+        kept.append(gzip.open(tmp_path / "out.gz", "at"))
+
+    assert work(open_queue(), handle, 2).unclean_exits == 1
+    assert "out.gz" in caplog.text
+
+
+@FORK
+def test_a_returned_future_decides_the_outcome(open_queue: OpenQueue) -> None:
+    summary = work(open_queue(), lambda job: ThreadPoolExecutor().submit(divmod, 1, int(job)), 2)
+    assert (summary.done, summary.dead_lettered) == (1, 1)
+
+
+@FORK
+def test_a_class_with_callable_instances_is_not_a_handler(open_queue: OpenQueue) -> None:
+    class Handler:
+        def __init__(self, options: object = None) -> None: ...
+        def __call__(self, value: bytes) -> None: ...
+
+    with pytest.raises(mpqueue.WorkerStartError, match="use an instance"):
+        work(open_queue(), Handler)
