@@ -19,7 +19,6 @@ this module. Call _leave_fast_path() before using the counters or the tracked it
 from __future__ import annotations
 
 import atexit
-import inspect
 import math
 import os
 import sys
@@ -39,7 +38,7 @@ from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks
 from mpqueue._util import log
 from mpqueue._util.plural import count
-from mpqueue._util.yield_check import refuse_task_done
+from mpqueue._util.suspensions import Suspensions
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
@@ -55,8 +54,6 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-
-_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 NOT_ITS_OWN = (
@@ -78,7 +75,7 @@ def warn_at_exit() -> None:
 
 
 def _caller() -> FrameType | None:
-    """Return the frame that called the queue's get(), get_nowait() or task_done()."""
+    """Return the frame that called the queue's get() or get_nowait()."""
     try:
         frame = sys._getframe(3)
     except ValueError:  # The method is the target of a thread that C code started.
@@ -214,8 +211,7 @@ class Tasks(FastTasks):
         # at that time.
         self._workers: dict[int, int] = {}
         self._handed_off = False  # Whether items are finished by threads that did not get them.
-        # The bytecode offsets at which each generator function has called get().
-        self._generator_gets: dict[CodeType, frozenset[int]] = {}
+        self._generators = Suspensions()
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
@@ -285,11 +281,10 @@ class Tasks(FastTasks):
             return value
         if (found := unwinding.current()) is not None:
             _ends_work(found.error, +1)
-        if (caller := _caller()) and caller.f_code.co_flags & _GENERATOR:
-            known = self._generator_gets.get(caller.f_code, frozenset())
-            self._generator_gets[caller.f_code] = known | {caller.f_lasti}
+        caller = _caller()
         self._last_caller = caller.f_code if caller else None
         self._track(item)
+        self._generators.watch()
         return value
 
     def _track(self, item: Any) -> None:
@@ -321,7 +316,7 @@ class Tasks(FastTasks):
 
         The caller must hold the lock, and must have called _merge_fast_path().
         """
-        if self._count or self._interrupted or self._generator_gets:
+        if self._count or self._interrupted or self._generators.used:
             return
         if self._nowait and self._last_caller and self._this_thread.failed_get is None:
             self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
@@ -406,8 +401,8 @@ class Tasks(FastTasks):
 
     def done(self, value: object) -> None:
         """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
-        if self._generator_gets and (caller := _caller()):
-            refuse_task_done(caller, self._generator_gets.get(caller.f_code, frozenset()))
+        if self._generators.yielded:
+            self._generators.refuse_resumed()
         found = unwinding.current()
         with self._lock:
             self._merge_fast_path()
@@ -419,6 +414,8 @@ class Tasks(FastTasks):
                 self._enter_fast_path()
             else:
                 items, failed = self._finish(value, found)
+            if self._generators.used and not self._count:
+                self._generators.clear()
             if thread not in self._workers:
                 self._handed_off = True
         try:
