@@ -316,8 +316,11 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
     }
     /* The consumer wakes one producer when it frees space, and each passes the wake-up on. */
-    if (waited_for_space && !mpq_forked(queue))
+    if (waited_for_space && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
+        if (status == MPQ_FULL) /* The flag also records that a put was refused, so keep it set. */
+            (void)mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
+    }
     mpq_exit(queue);
     return status;
 }
