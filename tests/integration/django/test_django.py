@@ -64,6 +64,8 @@ def attempt(call):
         call()
     except Exception as error:
         show(type(error).__name__, str(error))
+
+if __name__ == "__main__":
 """
 
 
@@ -81,7 +83,7 @@ class Site(Project):
             print(textwrap.dedent(text), file=file)
 
     def python(self, code: str) -> list[Any]:
-        self.write("script.py", SCRIPT + textwrap.dedent(code))
+        self.write("script.py", SCRIPT + textwrap.indent(textwrap.dedent(code), "    "))
         return _lines(self.run("python script.py").stdout)
 
     def work(self, options: str = "", status: int = 0) -> list[Any]:
@@ -306,7 +308,9 @@ def test_workers_use_their_own_working_connections(
         }}
     """)
     (supervisor,), (first,), (second,) = site.python("""
+        import multiprocessing
         from django.core.management import call_command
+        multiprocessing.set_start_method("fork")  # Only a forked worker inherits connections.
         run_sql.call("SELECT pg_backend_pid()")  # A system check can also open a connection.
         run_sql.enqueue("SELECT pg_backend_pid()")
         run_sql.enqueue("SELECT pg_terminate_backend(pg_backend_pid())")
