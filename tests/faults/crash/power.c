@@ -465,7 +465,8 @@ static uint64_t deliver_ready(const struct run *run, struct shadow *after, int s
             continue;
         }
         /* Items must be dead-lettered or compacted first. */
-        if (status == MPQ_AGAIN && (run->options.max_attempts != 0 || run->has_delays)) {
+        if (status == MPQ_AGAIN &&
+            (run->options.max_attempts != 0 || run->has_delays || run->has_kills)) {
             status = mpq_reserve_wait(consumer, &no_timeout, &error);
             if (status == MPQ_OK)
                 continue;
@@ -500,7 +501,8 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
         fail(run, state, error.message, 0, 0);
     /* This consumer commits new marks, which must not revive those that the crash undid. It is
      * supervised, because counting an attempt would overwrite a wrong mark. */
-    if (run->has_slow_items && state % 2 == 0) {
+    const bool keeps_items = run->has_slow_items && state % 2 == 0;
+    if (keeps_items) {
         mpq_supervise(consumer, run->options.max_attempts);
         ready = deliver_ready(run, after, state, consumer, 2, seen);
         if (mpq_consumer_close(consumer, &error) != MPQ_OK)
@@ -522,7 +524,13 @@ static struct mpq_consumer *deliver_all(const struct run *run, struct shadow *af
     uint64_t duplicates = 0;
     for (uint32_t id = 0; run->compactions != 0 && id < run->oracle.items; id++)
         duplicates += seen[id] > 1 ? seen[id] - 1u : 0;
-    if (first.delayed_items + duplicates < delayed || first.delayed_items > delayed + dead)
+    /* While it keeps items in flight, the consumer delays those that keep crashing it. The power
+     * cut may have interrupted a reserve, and so added an attempt. */
+    uint64_t separated = 0;
+    for (uint32_t id = 0; keeps_items && id < run->oracle.items; id++)
+        separated += seen[id] != 0 && run->oracle.attempts[id] + 1 >= 3;
+    if (first.delayed_items + duplicates + separated < delayed ||
+        first.delayed_items > delayed + dead)
         fail(run, state, "the number of delayed items was wrong", first.delayed_items, delayed);
     if (last.backlog_bytes != 0 || last.lost_segments != 0)
         fail(run, state, "wrong backlog_bytes or lost_segments after the drain", last.backlog_bytes,

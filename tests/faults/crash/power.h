@@ -24,6 +24,9 @@ struct oracle {
     uint8_t dead[ITEMS_MAX]; /* progress of an explicit mpq_dead_letter() */
     bool dropped[ITEMS_MAX]; /* Its dead letter may have been acked. */
     uint32_t deliveries[ITEMS_MAX]; /* number of deliveries */
+    uint32_t attempts[ITEMS_MAX]; /* an upper bound on the attempts that the queue has counted */
+    /* A kill may have interrupted its third or a later attempt, so the queue may delay the item. */
+    bool separable[ITEMS_MAX];
     uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
     /* A kill interrupted a move, so the item may exist twice, and an ack settles only one copy. */
     bool duplicated[ITEMS_MAX];

@@ -149,6 +149,8 @@ void consumer_perform(struct run *run, void (*operation)(struct run *run))
         mpq_guard_top = NULL;
         shadow_kill(world);
         consumer_interrupted(run);
+        for (uint32_t id = 0; id < run->oracle.items; id++) /* It may have died in a reserve. */
+            run->oracle.separable[id] |= ++run->oracle.attempts[id] >= 3;
         run->home = NULL;
         run->kills++;
         consumer_open(run);
@@ -188,9 +190,9 @@ static void check_nothing_ready(const struct run *run)
         return;
     for (uint32_t id = 0; id < oracle->items; id++) {
         const bool visible = oracle->put[id] == DURABLE || run->durability < MPQ_DURABILITY_GROUP;
-        if (visible && oracle->ack[id] == NOTHING && oracle->dead[id] == NOTHING &&
-            !run->in_flight[id] && oracle->due[id] <= run->world->clock_ns &&
-            !oracle->duplicated[id])
+        if (visible && !oracle->separable[id] && oracle->ack[id] == NOTHING &&
+            oracle->dead[id] == NOTHING && !run->in_flight[id] &&
+            oracle->due[id] <= run->world->clock_ns && !oracle->duplicated[id])
             fail(run, -1, "a ready item was not delivered", id, oracle->seq[id]);
     }
 }
@@ -210,6 +212,8 @@ static struct delivery receive(struct run *run, const struct mpq_item *item)
     }
     oracle->delay[id] = NOTHING;
     oracle->deliveries[id]++;
+    oracle->attempts[id] = item->attempts;
+    oracle->separable[id] = false;
     run->in_flight[id] = true;
     return (struct delivery){item->seq, item->token, id};
 }
