@@ -143,6 +143,9 @@ static void check_reopen(struct store *store, enum side side, const struct mpq_s
     if (queue == NULL || mpq_consumer_open(queue, &no_wait, &consumer, &error) != MPQ_OK)
         failed(error.message, status, 1);
     status = mpq_reserve_try(consumer, &item, &error);
+    /* An idle consumer first leaves the segment of an oversized item. */
+    if (status == MPQ_AGAIN && mpq_reserve_wait(consumer, &no_wait, &error) == MPQ_OK)
+        status = mpq_reserve_try(consumer, &item, &error);
     mpq_stats_get(queue, &stats);
     if (status != MPQ_EMPTY || stats.depth != 0 || counted(&stats) != counted(first))
         failed("the second open found a different state", status, stats.depth);

@@ -464,9 +464,8 @@ static uint64_t deliver_ready(const struct run *run, struct shadow *after, int s
             counted.sum[FLIPPED]++;
             continue;
         }
-        /* Items must be dead-lettered or compacted first. */
-        if (status == MPQ_AGAIN &&
-            (run->options.max_attempts != 0 || run->has_delays || run->has_kills)) {
+        /* The consumer must first move items, or leave the segment of an oversized item. */
+        if (status == MPQ_AGAIN) {
             status = mpq_reserve_wait(consumer, &no_timeout, &error);
             if (status == MPQ_OK)
                 continue;

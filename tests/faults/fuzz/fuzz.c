@@ -22,6 +22,7 @@
 #include "log/frame.h"
 
 #include "memory.h"
+#include "order.h"
 
 #define EDIT 12
 #define EDITS 40
@@ -302,7 +303,7 @@ static void drain(struct mpq_consumer *consumer, bool hold)
 {
     struct mpq_error error;
     const struct mpq_call call = soon();
-    uint64_t last = 0;
+    uint64_t last = 0, previous = 0;
     for (int step = 0; step < STEPS; step++) {
         struct mpq_item item;
         mpq_status status = mpq_reserve_try(consumer, &item, &error);
@@ -311,9 +312,10 @@ static void drain(struct mpq_consumer *consumer, bool hold)
             uint64_t sum = 0;
             for (uint64_t i = 0; i < item.length; i++)
                 sum += item.body[i]; /* The whole body must be readable. */
-            if (sum > item.length * 255 || item.seq <= last)
+            const bool repeated = item.seq == previous;
+            if (sum > item.length * 255 || repeated || !is_in_order(&item, &last))
                 fail("out of order", item.seq);
-            last = item.seq;
+            previous = item.seq;
             items++;
             mpq_segment_release(item.segment);
             if (hold && item.seq % 4 == 1)
