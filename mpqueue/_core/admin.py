@@ -36,7 +36,7 @@ def destroy(path: Path) -> None:
 
 
 def inspect(path: Path) -> mpqueue.reader.Inspection:
-    """Open a read-only view of a queue without becoming a member or changing any file.
+    """Open a read-only view of a queue without attaching to it or changing any file.
 
     Args:
         path: The queue directory. The queue may be in use.

@@ -1,15 +1,16 @@
 """Copy a consistent snapshot of a queue while its producers and consumer keep running.
 
-A snapshot locks the existing segments, reads `control` for the acks and then for the end of the
-log, and locks the segments that were added meanwhile. The consumer can delete a locked segment,
-which stays readable through the open descriptor, but cannot reuse the file.
+A snapshot locks the existing segments, which are the files that hold the items. From the shared
+state file `control`, it reads the acks and then the position of the last item. Finally, it locks
+the segments that were added meanwhile. The consumer can delete a locked segment, which stays
+readable through the open descriptor, but cannot reuse the file.
 
-The consumer keeps changing marks while the segments are copied. If the consumer settles a held
-item, the item gets a mark number above the one in the snapshot, so the item is still held in the
-copy.
+The consumer records the ack of a slow, delayed or failing item inside its segment, and may do so
+while the segment is being copied. Each such ack has a serial number. The copy ignores acks with a
+higher number than the snapshot recorded, so it still contains those items.
 
-`control` is not copied. The copy therefore starts a new epoch when it is opened, and its new items
-never share an ID with items of the original.
+`control` is not copied, so the first open of the copy rebuilds it. That increases the epoch, a
+number that is part of every item ID, so new items never share an ID with items of the original.
 
 Invariants:
     I1. The copy gets its final name only after all of it is on disk.
@@ -82,9 +83,10 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
 
 
 def _advance_watermark(queue: Queue) -> None:
-    """Flush the queue, so that the copy records its items as durable.
+    """Flush any unflushed items, so that the copy records that they have reached the disk.
 
-    Recovery then reports corruption of those items as a loss instead of as a torn write.
+    If such an item is corrupt in the copy, recovery then reports it as lost, instead of treating it
+    as a write that a power cut interrupted.
     """
     # Ignore errors, because a queue on a failing disk must still be copied.
     with contextlib.suppress(MpqueueError, OSError):
@@ -133,13 +135,17 @@ class _Snapshot:
 
     @property
     def items(self) -> int:
-        """The number of unsettled items in the snapshot."""
+        """The number of items that were in the queue when the snapshot was taken."""
         return self._claimed - self._control.totals["settled_items"]
 
     def read_acks(self) -> None:
-        """Capture the acks. Items that are acked later remain unacked in the copy."""
-        # Lock first, because the acks do not say which segments have held items. A segment that
-        # disappears before it is locked is already settled in the acks that are read next.
+        """Lock the older segment files against reuse, and then record which items are acked.
+
+        Items that are acked later remain unacked in the copy.
+        """
+        # Lock first, because the acks do not say which old segments still contain unacked items. If
+        # a segment disappears before it is locked, the acks that are read next cover all of its
+        # items.
         self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
         self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
@@ -150,10 +156,12 @@ class _Snapshot:
         self._control = control
 
     def lock_segments(self) -> bool:
-        """Capture the end of the log and lock the segments. Later puts are not copied.
+        """Record where the last item ends, and lock the segment files that are not locked yet.
 
-        Return False if the consumer reclaimed or trimmed a segment before it was locked. The caller
-        must then start again with read_acks(). Segments that are already locked stay locked.
+        Later puts are not copied. Segments that the copy does not need are unlocked again.
+
+        Return False if the consumer deleted, reused or freed part of a segment before it was
+        locked. The caller must then start again with read_acks(), and all locks are kept.
         """
         self._end, self._claimed, _ = read_tail(self._directory)
         last, offset = layout.position_parts(self._end)
@@ -192,7 +200,7 @@ class _Snapshot:
             return True
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
-        # Settled frames may hold deduplication keys that are not in the `keys` file yet.
+        # Acked items may carry deduplication keys that are not in the `keys` file yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 
@@ -221,7 +229,8 @@ class _Snapshot:
                     # Allocate the whole file, or later puts into it could fail on a full disk.
                     os.posix_fallocate(out, 0, size)
                     _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
-                # Erase the durable watermarks, which may cover items that are not in the copy.
+                # Erase the segment's two records of how far the queue was flushed, because they may
+                # cover items that are not in the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
                         os.pwrite(out, bytes(layout.WATERMARK.size), at)
@@ -240,9 +249,11 @@ class _Snapshot:
         _sync(target)
 
     def _clear_detached(self, generation: int, out: int) -> None:
-        """Clear the `detached` flag in a segment's copy if it was set after the snapshot.
+        """Clear the `detached` flag in a segment's copy, in case it was set after the snapshot.
 
-        With the flag set, the segment's items would count as settled if the copy lost its cursor.
+        The flag means that the consumer has moved past the segment and keeps it only for a few
+        slow, delayed or failing items. With the flag set, its other items would count as acked if
+        the copy lost the file `cursor`, which stores the acks.
         """
         seed = layout.header_seed(self._meta.hash_seed, generation, 0)
         for at in (layout.SEGMENT_ROLL_A, layout.SEGMENT_ROLL_B):
@@ -254,7 +265,11 @@ class _Snapshot:
     def _mark_attempts(
         self, target: Path, generation: int, out: int, attempts: dict[int, int]
     ) -> None:
-        """Write attempt counts into a segment's copy as marks, because `control` is not copied."""
+        """Write each item's number of delivery attempts into its header in the copied segment.
+
+        `attempts` maps sequence numbers to the counts in `control`, which is not copied. The
+        entries for this segment are removed from it.
+        """
         window, offset = layout.position_parts(self._control.consumer["window_position"])
         start = max(offset if generation == window else 0, layout.SEGMENT_FIRST)
         last = max(attempts)
@@ -268,7 +283,10 @@ class _Snapshot:
                     os.pwrite(out, mark.held(number).to_bytes(8, "little"), at)
 
     def _forwarded(self) -> bytes:
-        """Return the forwarding state, which lets the copy resume at the same sink offset."""
+        """Return the file that records the progress of forwarding, or its initial contents.
+
+        With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
+        """
         try:
             return read_file(self._directory / forward_state.NAME)
         except FileNotFoundError:
@@ -288,11 +306,12 @@ class _Snapshot:
                 data = data[os.write(descriptor, data) :]
 
     def _newest_meta(self) -> bytes:
-        """Return the newest `meta` slot, changed to give the copy its own UUID.
+        """Return the newer of the two records in `meta`, changed to give the copy its own UUID.
 
-        The first open of the copy replaces that UUID once more. `meta` is read again here because
-        the high-water marks that it stores for sequence numbers and generations must cover
-        everything that was copied.
+        The original's UUID is added to the list of previous ones, and the first open of the copy
+        replaces the new UUID once more. `meta` is read again here because it stores upper bounds on
+        the sequence numbers and segment numbers in use, and these must cover everything that was
+        copied.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
@@ -306,7 +325,7 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _cursor(self, acks: Acks) -> bytes:
-        """Return the cursor slot that a consumer would have written for the captured acks."""
+        """Encode the captured acks and counters as a record of `cursor`, the file of acks."""
         control = self._control
         bitmap, values = acks.bitmap(), control.values
         head = {
@@ -385,7 +404,10 @@ def _copy_sparse(source: int, target: int, size: int) -> None:
 
 @contextlib.contextmanager
 def _staging_directory(target: Path) -> Iterator[Path]:
-    """Create and lock an empty directory next to `target`, and remove it if the block raises."""
+    """Create and lock an empty directory next to `target`, and remove it if the block raises.
+
+    A directory that an interrupted backup left behind is emptied and reused.
+    """
     path = target.with_name(target.name + STAGING_SUFFIX)
     try:
         path.mkdir(0o700)

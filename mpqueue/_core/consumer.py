@@ -115,8 +115,8 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     ) -> ReservedArray:
         """Reserve consecutive items of equal length as one numpy array, without copying them.
 
-        Every checksum is verified. The array ends early at the end of a segment, at a gap, at a
-        settled item, or at an item of a different length.
+        Every checksum is verified. The array ends early at the end of a segment file, at the space
+        left by a put that never finished, at an acked item, or at an item of a different length.
 
         Args:
             n: The maximum number of items.
@@ -137,8 +137,9 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     def park(self, item: Item[T]) -> None:
         """Move an item to the dead-letter queue until unpark() is called.
 
-        A parked item uses none of the queue's capacity, and sweeps do not delete it. Durability and
-        errors are those of `Item.dead_letter()`. After an error, the item is still in flight.
+        A parked item uses none of the queue's capacity, and `DeadLetters.sweep()` does not delete
+        it. Durability and errors are those of `Item.dead_letter()`. After an error, the item is
+        still in flight.
 
         Args:
             item: An item in flight.

@@ -1,7 +1,8 @@
 """Read, redrive and delete dead letters: items that failed too often or were rejected.
 
-The dead-letter queue is an ordinary queue in the `dead/` subdirectory. The C extension creates it
-on first use, and makes each dead letter durable before it acks the original item.
+To redrive a dead letter is to move it back into the main queue. The dead-letter queue is an
+ordinary queue in the `dead/` subdirectory. The C extension creates it on first use, and makes each
+dead letter durable before it acks the original item.
 
 Reading needs no consumer role. Redriving and deleting hold the consumer role of `dead/` for the
 duration of the call, independently of the main queue's consumer.
@@ -40,7 +41,7 @@ T = TypeVar("T", default=bytes)
 DIRECTORY = "dead"
 _BATCH_SIZE = 256  # The number of dead letters that share one flush.
 PARKED = "parked"
-"""The `reason` of a parked item. `DeadLetters.sweep()` does not delete such items."""
+"""The `reason` of an item that `Consumer.park()` set aside. `DeadLetters.sweep()` keeps it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -279,7 +280,7 @@ class DeadLetters(Generic[T]):
         return self._queue.options.dead_retain
 
     def _sweep_quietly(self) -> None:
-        """Call sweep(), and log a failure instead of raising it."""
+        """Delete dead letters older than `dead_retain`, if it is set, and only log a failure."""
         try:
             if self._retain() is not None and len(self):
                 self.sweep()
@@ -289,7 +290,11 @@ class DeadLetters(Generic[T]):
     def _process(
         self, select: Select | None, limit: int | None, target: _RedriveTarget | None
     ) -> int:
-        """Redrive the selected dead letters to `target`, or delete them if it is None."""
+        """Move the selected dead letters back to the main queue, or delete them.
+
+        They are deleted if `target` is None. Return the number moved or deleted, once the change is
+        durable. If some were too large to move, raise TooLarge after moving the others.
+        """
         _check_count(limit=limit)
         queue = self.queue
         if queue is None:
@@ -319,7 +324,7 @@ class DeadLetters(Generic[T]):
         return array("Q", islice(found, maximum))
 
     def _open_consumer(self, queue: Any) -> Any:
-        """Take the consumer role. Corrupt dead letters are logged and skipped."""
+        """Open a consumer on the dead-letter queue. It logs and skips corrupt dead letters."""
         return queue.consumer(views=True, on_loss=lambda loss: None)
 
     def __repr__(self) -> str:
@@ -327,7 +332,7 @@ class DeadLetters(Generic[T]):
 
 
 class _RedriveTarget:
-    """The destination of a redrive, and the IDs of the items that were sent to it."""
+    """The queue to which dead letters are moved back, and the IDs selected for it so far."""
 
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
@@ -345,11 +350,11 @@ class _RedriveTarget:
 
 
 class _Pass:
-    """One pass over the dead-letter queue as its consumer.
+    """One pass over the dead-letter queue that deletes items or moves them to the main queue.
 
     Items are copied in batches, and the copies are durable before the originals are acked. The pass
     stops at the sequence number that was the end of the queue when it started, so it never revisits
-    an item that was redriven and has failed again.
+    an item that was moved back and has failed again.
     """
 
     def __init__(self, consumer: Any, target: _RedriveTarget | None) -> None:
@@ -397,7 +402,10 @@ class _Pass:
         (self._selected if first else self._duplicates).append(item)
 
     def _settle(self) -> None:
-        """Move or ack the collected items."""
+        """Move the collected dead letters to the main queue, or delete them if there is no target.
+
+        Duplicates are then deleted, unless the dead letter with the same ID was too large to move.
+        """
         if self._target is None:
             self.done += self._ack(self._selected)
         else:
@@ -519,7 +527,11 @@ def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[
 
 
 def letter_of(item: Any, entries: Mapping[int, bytes], cipher: FieldCipher | None) -> DeadLetter:
-    """Build a dead letter from a reader record or a store item, and its metadata entries."""
+    """Build a dead letter from a stored item and its metadata entries.
+
+    `item` comes from `mpqueue.inspect()` or from a `StoreQueue`. If `cipher` is given, it decrypts
+    the failure reasons.
+    """
     decrypt = str if cipher is None else cipher.decrypt_reason
     first_at, last_at, first, last = None, None, None, None
     if failures := extension.unpack_history(entries.get(layout.EXT_HISTORY, b"")):

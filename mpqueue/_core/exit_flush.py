@@ -22,9 +22,9 @@ _hooked = False
 
 
 def register(queue: _native.Queue[Any]) -> None:
-    """Register a handle for the flush at exit.
+    """Arrange for a queue to be flushed at exit if its durability policy is then "interval".
 
-    Every handle is registered, because its policy can change to "interval" while it is open.
+    Every queue is registered, because its policy can change while it is open.
     """
     _queues.add(ref(queue, _queues.discard))
     _hook_multiprocessing()

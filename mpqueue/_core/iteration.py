@@ -1,7 +1,8 @@
 """Iteration over a consumer, shared by the synchronous, asyncio and store APIs.
 
 Asking for the next item does not prove that the previous one was processed, so iterating never
-acks. A loop instead detects items that can no longer be settled and raises UnsettledItem.
+acks. The caller must settle (ack or nack) each item. If it drops its last reference to an item
+without doing so, the loop raises UnsettledItem.
 """
 
 from __future__ import annotations
@@ -45,7 +46,11 @@ class LoopState(Generic[T]):
         self._timeout: float | None = None
 
     def _begin_step(self) -> None:
-        """Raise UnsettledItem if the caller can no longer settle an item from this loop.
+        """Raise UnsettledItem if the caller has dropped an item without acking or nacking it.
+
+        The previous item counts as dropped if at most the loop variable refers to it, and it is
+        then returned to the queue. If the caller has kept that item, arrange to notice a later
+        drop.
 
         __next__ or __anext__ must call this method directly, because it finds the frame of the
         caller's loop at a fixed depth in the stack.
@@ -95,7 +100,10 @@ class LoopState(Generic[T]):
 
 
 class _DropRecorder:
-    """Called by the finalizer of an unsettled item. Returns whether the loop will report it."""
+    """A callback that tells a loop that one of its items was garbage-collected while unacked.
+
+    The call returns True if the loop is still active and will therefore raise UnsettledItem.
+    """
 
     __slots__ = ("_loop",)
 

@@ -15,7 +15,10 @@ _PUT_TIMEOUT_S = 1.0  # How long to wait for a producer that is in the middle of
 
 
 def purge(consumer: Consumer[Any]) -> int:
-    """Discard the items that are in the queue now, and return their number."""
+    """Durably discard the ready and delayed items now in the queue, and return their number.
+
+    Raise TimeoutError if a producer's unfinished put keeps later items from being discarded.
+    """
     queue = consumer.queue
     end = queue._stats()["next_seq"]
     discarded = limit = position = 0

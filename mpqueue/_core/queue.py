@@ -77,7 +77,7 @@ _ROLE_TIMEOUT_S = 10.0  # How long checkpoint() waits for another thread to rele
 
 
 def absolute_path(path: Path) -> bytes:
-    """Return `path` in the form that the C extension expects."""
+    """Return `path` as an absolute path in bytes. Raise ValueError if it is empty."""
     name = os.fsencode(path)
     if not name:
         raise ValueError("path must not be empty; use '.' for the current directory")
@@ -90,7 +90,7 @@ def _is_dead_letter_queue(path: str) -> bool:
 
 
 def _with_fast_path(name: Literal["get", "task_done"], parameters: str) -> _native.FastMethod:
-    """Return a method that tries the fast path in C, and falls back to StdlibMixin's method."""
+    """Build get() or task_done(), using C for the simple case and StdlibMixin for the rest."""
     doc = f"{name}($self, /, {parameters})\n--\n\n{inspect.getdoc(getattr(StdlibMixin, name))}"
     return _native.FastMethod(name, vars(StdlibMixin)[name], doc)
 
@@ -276,7 +276,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             registry.verify(self._codec, meta, os.fsdecode(path))
 
     def _use_codec(self, name: str) -> None:
-        """Install the codec. Encryption keys are rechecked in case the queue was replaced."""
+        """Set up encoding and decoding with the requested codec, or else the stored codec `name`.
+
+        Encryption keys are checked again, in case the queue was replaced since the first check. If
+        anything fails, the queue is closed.
+        """
         try:
             if self._codec is None:
                 self._codec = registry.recorded(name, self.path)
@@ -375,7 +379,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
         if sizing.is_full(min(free, self._free_on_disk(now, options)), backlog, depth):
             return True
-        # A few small, slow items can keep every segment in use, so they are not a fair sample.
+        # A few small, slow items can keep every segment file in use. Their size says little about
+        # the next item, so test that limit with the average size of all items ever put.
         average = sizing.average_frame(backlog, depth)
         limited_by_segments = (
             now["segments"] >= options.max_segments - 1
@@ -546,7 +551,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return stats_from_native(now)
 
     def members(self) -> list[Member]:
-        """Return the entries of the member table, which lists up to `max_members` handles."""
+        """Return the member table, which lists up to `max_members` handles of all processes."""
         return [member(entry) for entry in self._members()]
 
     # ---- the handle

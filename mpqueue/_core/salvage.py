@@ -1,7 +1,8 @@
 """Restore a missing or corrupt `meta` file from the snapshot that every segment carries.
 
-A snapshot holds the queue's identity, hash seed, codec and options as they were when the segment
-was created. After `meta` is restored, an ordinary repair rebuilds the rest from the segments.
+Segments are the files that hold the items. A snapshot holds the queue's identity, hash seed, codec
+and options as they were when the segment was created. After `meta` is restored, an ordinary repair
+rebuilds the rest from the segments.
 """
 
 from __future__ import annotations
@@ -74,13 +75,13 @@ def _checksum(data: bytes) -> bytes:
 
 
 def pack_meta_slot(values: dict[str, Any]) -> bytes:
-    """Encode a meta slot with its checksum."""
+    """Encode one of the two records (slots) of the file `meta`, with its checksum."""
     slot = layout.META_SLOT.pack(values)[:-8]
     return slot + _checksum(slot)
 
 
 def intact_meta_slots(directory: Path) -> list[dict[str, Any]]:
-    """Return the fields of each meta slot that passes its checksum."""
+    """Read the two records (slots) of the file `meta`, and return those with a valid checksum."""
     data = read_file(directory / "meta", 2 * layout.PAGE)
     slots = (data[: layout.PAGE], data[layout.PAGE :])
     return [layout.META_SLOT.unpack(slot) for slot in slots if slot[-8:] == _checksum(slot[:-8])]
@@ -94,7 +95,7 @@ def _meta_is_intact(directory: Path) -> bool:
 
 
 def _snapshots(segment: Path) -> Iterator[dict[str, Any]]:
-    """Yield the valid snapshots of a segment as the fields of a meta slot."""
+    """Yield the fields of each intact copy of `meta` that is stored in a segment file's header."""
     data = read_file(segment, layout.SEGMENT_FIRST)
     for header in (layout.SEGMENT_HEADER_A, layout.SEGMENT_HEADER_B):
         start = header + layout.META_SNAPSHOT_OFFSET
@@ -131,7 +132,10 @@ def _require_unused(path: Path) -> None:
 
 
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
-    """Atomically replace `meta`, with the owner and mode of the segment."""
+    """Write a new `meta` file from `values`, with the owner and mode of the segment.
+
+    Its sequence numbers skip ahead by _SEQ_MARGIN. An existing `meta` is kept under another name.
+    """
     slot = pack_meta_slot({**values, "seq_mark": values["seq_mark"] + _SEQ_MARGIN})
     temporary = directory / f"making-{secrets.token_hex(8)}"
     try:

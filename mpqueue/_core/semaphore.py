@@ -1,8 +1,8 @@
 """Create, inspect and remove a queue's named POSIX semaphore.
 
-Processes sleep on the semaphore while they wait for the header lock, but it does not determine the
-lock's owner. Without it they sleep on a futex, so failures here are not fatal. Only the C extension
-waits on the semaphore and posts it.
+Processes sleep on the semaphore while they wait for the header lock, which serializes puts. The
+semaphore does not determine the lock's owner. Without it they sleep on a futex, so failures here
+are not fatal. Only the C extension waits on the semaphore and posts it.
 """
 
 from __future__ import annotations

@@ -67,7 +67,10 @@ class StdlibMixin(Generic[T]):
         self._role_locks: dict[int, threading.RLock] = {}
 
     def _take_role(self) -> Tasks:
-        """Take the consumer role for get(), unless another thread has just done so."""
+        """Open the consumer that get() uses, and return the object that tracks its items.
+
+        If another thread has just opened the consumer, that thread's object is returned.
+        """
         pid = getpid()
         with self._role_locks.setdefault(pid, threading.RLock()):
             tasks = self._tasks.get(pid)
@@ -86,7 +89,10 @@ class StdlibMixin(Generic[T]):
         return self.full()
 
     def _put_blocked(self) -> None:
-        """Called periodically while a put without a timeout waits for space."""
+        """Warn or raise if a put is waiting for space that only its own thread could free.
+
+        This is called periodically while a put without a timeout waits for space.
+        """
         if tasks := self._tasks.get(getpid()):
             tasks.put_blocked(self)
             return

@@ -95,11 +95,12 @@ def _application_stack() -> set[CodeType]:
 
 
 def _ends_work(error: BaseException, step: int) -> bool:
-    """Return whether a task_done() call reports work that `error` ended.
+    """Count a get() or task_done() made during `error`, and return whether its work failed.
 
-    `step` is +1 for get() and -1 for task_done(). An exception handler may get and finish items
-    itself, for example to drain the queue, so a task_done() call that matches a get() made during
-    the same exception reports finished work.
+    `step` is +1 for get() and -1 for task_done(), and the total is stored on the exception. An
+    exception handler may get and finish items itself, for example to drain the queue. The result is
+    therefore True only for a task_done() that matches no get() made during the same exception,
+    which means that the exception cut its work short.
     """
     balance: int = vars(error).get("_mpqueue_gets", 0) + step
     vars(error)["_mpqueue_gets"] = max(balance, 0)
@@ -160,7 +161,8 @@ def _reason(failure: str) -> str:
 def _choose(same: list[_Delivery]) -> _Delivery:
     """Choose the delivery that task_done(value) refers to when several share that value.
 
-    Deliveries to the calling thread come first, and among them one that is still in flight.
+    Deliveries to the calling thread come first, and among them one that is still in flight. Other
+    candidates for the same item are updated to refer to the chosen delivery's Item.
     """
     candidates = [each for each in same if each.thread == get_ident()] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
@@ -203,7 +205,7 @@ class Tasks(FastTasks):
         # as the fields of a _Delivery. This makes processing one item at a time much faster.
         self._sole: tuple[Any, int, int] | None = None
         self._count = 0
-        # For each thread, the number of indexed deliveries that it has not reported as finished.
+        # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[int, int] = {}
         self._this_thread = _PerThread()
         self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
@@ -253,16 +255,16 @@ class Tasks(FastTasks):
 
     @property
     def deferred(self) -> int:
-        """The number of task_done() calls whose ack is deferred."""
+        """The number of task_done() calls that cannot ack yet, because their item is unknown."""
         return len(self._deferred_calls)
 
     @property
     def interrupted(self) -> int:
-        """The number of items that are in flight only because their work was interrupted."""
+        """The number of items left unacked because an exit or exception cut their work short."""
         return sum(not item.settled for item in self._interrupted.copy().values())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
-        """Reserve an item and return its value."""
+        """Reserve an item and return its value. Track it for task_done(), or apply `auto_ack`."""
         self._leave_fast_path()
         thread = get_ident()
         self._workers.pop(thread, None)
@@ -288,7 +290,11 @@ class Tasks(FastTasks):
         return value
 
     def _track(self, item: Any) -> None:
-        """Record the delivery of an item to this thread. The fast path also calls this method."""
+        """Record that get() is returning an item to this thread. fast_tasks.c also calls this.
+
+        If the item is a redelivery of one that is still tracked while acks are deferred, return it
+        to the queue and raise UnfinishedTasks instead.
+        """
         with self._lock:
             if self._deferred_calls and item.seq in self._latest:
                 # Raise, because items whose acks stay deferred would otherwise expire and be
@@ -312,9 +318,11 @@ class Tasks(FastTasks):
             self._index(_Delivery(item, thread, number))
 
     def _enter_fast_path(self) -> None:
-        """Open the fast path for this thread if no rule of this module can apply to its next item.
+        """Let the C code handle this thread's next get() and task_done(), if that is safe.
 
-        The caller must hold the lock, and must have called _merge_fast_path().
+        It is safe if no item is unfinished or interrupted, get() was never called in a generator,
+        and this thread's last get() succeeded. The caller must hold the lock, and must have called
+        _merge_fast_path().
         """
         if self._count or self._interrupted or self._generators.used:
             return
@@ -327,7 +335,11 @@ class Tasks(FastTasks):
                 self._merge_fast_path()
 
     def _merge_fast_path(self) -> None:
-        """Close the fast path and take over its state. The caller must hold the lock."""
+        """Stop handling get() and task_done() in C, and copy the C code's state to this object.
+
+        That state consists of the call counts and the unfinished item, if there is one. The caller
+        must hold the lock.
+        """
         if (state := self._close_fast_path()) is None:
             return
         thread, delivered, finished, item = state
@@ -339,7 +351,10 @@ class Tasks(FastTasks):
             self._store(item, thread, self.delivered)
 
     def _get_failed(self) -> None:
-        """Record that get() is raising an exception. The fast path also calls this method."""
+        """Record that this thread's get() is raising an exception, and which functions called it.
+
+        A task_done() that follows can then be rejected. fast_tasks.c also calls this method.
+        """
         self._leave_fast_path()
         self._workers.pop(get_ident(), None)
         # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
@@ -373,7 +388,11 @@ class Tasks(FastTasks):
             self._index(_Delivery(*sole))
 
     def _reserve(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
-        """Reserve an item, subject to the limits on unacked items."""
+        """Reserve an item, waiting up to `timeout` seconds, while limiting the unacked items.
+
+        First, this may pause so that other threads can finish their items, warn that task_done() is
+        never called, or nack the interrupted items if too many have accumulated.
+        """
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         if self._deferred_calls:
             self._pause_to_balance(queue, deadline)
@@ -400,7 +419,12 @@ class Tasks(FastTasks):
             self.finished = min(self.finished + 1, self.delivered)
 
     def done(self, value: object) -> None:
-        """Record that `value` (any item if it is `...`) is finished, and ack where that is safe."""
+        """Handle task_done(): record that an item is finished, and ack it once that is safe.
+
+        `value` identifies the item. If it is `...`, nothing is acked until every item is finished.
+        An item whose work raised an exception is dead-lettered instead, and one whose work was
+        interrupted stays unacked.
+        """
         if self._generators.yielded:
             self._generators.refuse_resumed()
         found = unwinding.current()
@@ -558,7 +582,12 @@ class Tasks(FastTasks):
             self._warn("the get() and task_done() calls do not balance")
 
     def _wait(self, queue: StdlibMixin[Any], deadline: float) -> Any:
-        """Wait for an item, watching for the end of the input and for a stall."""
+        """Wait for an item and return it. Raise Empty at `deadline`.
+
+        Raise Sealed if the queue is sealed or shut down and has no more items to deliver. Warn or
+        raise if missing task_done() calls block delivery. If the queue is full, nack the items
+        whose work was interrupted, so that they are delivered again.
+        """
         while True:
             left = deadline - time.monotonic()
             self._leave_fast_path()

@@ -129,8 +129,9 @@ class _Forwarding:
 
 
 def forwarding(method: F) -> F:
-    """Let `current()` in a method also see the exception that was active at the method's lookup.
+    """Make a method remember the exception that was propagating when it was looked up.
 
-    In `finally: await asyncio.to_thread(q.task_done)`, only the lookup runs in the canceled task.
+    `current()` returns that exception inside the method, even if it runs in another thread. In
+    `finally: await asyncio.to_thread(q.task_done)`, only the lookup runs in the canceled task.
     """
     return cast(F, _Forwarding(method))

@@ -240,7 +240,11 @@ class AsyncConsumer(Generic[T]):
                 timer.cancel()
 
     def _undo_delivery(self, future: asyncio.Future[Any]) -> None:
-        """Undo a delivery to a task that was canceled before it received the result."""
+        """Undo a reserve whose task was canceled before it received the result.
+
+        The items return to the queue without counting an attempt. If the result was a Corrupt
+        error, it is passed to another waiting task, or saved for the next reserve.
+        """
         if self._threads.forked():
             return
         error = future.exception()
@@ -435,7 +439,11 @@ class _Items(LoopState[T]):
 
 
 def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
-    """Close a consumer in a worker thread, and tell close() if the process is shutting down."""
+    """Close a consumer in a worker thread.
+
+    If `shutdown` is set, the process is exiting, so no delivery attempt is counted for the items in
+    flight.
+    """
     # Raise SystemExit for a shutdown. While it is propagating, close() counts no attempt for the
     # items in flight.
     with contextlib.suppress(SystemExit):

@@ -33,7 +33,11 @@ class PutCoordinator:
         self._flushing = False
 
     async def flushed(self, ticket: int) -> None:
-        """Wait for the flush or segment preallocation that a put requested with `ticket`."""
+        """Wait for the disk work that a put still needs after writing its item.
+
+        `ticket` is the number that the put received. It stands for a flush, which waiting puts
+        share where possible, or is 0 if the next segment file must be allocated.
+        """
         if ticket in (0, _OWN_FLUSH):  # Ticket 0 requests preallocation of the next segment.
             await self._threads.start(self._queue._await_flush, ticket)
             return
@@ -44,7 +48,11 @@ class PutCoordinator:
         await future
 
     def _flush_next(self) -> None:
-        """Start one flush for all waiting puts. Flushing the highest ticket serves them all."""
+        """Start one flush for all waiting puts, and pass its outcome to each of them.
+
+        Tickets increase, so the flush for the highest ticket covers them all. If more puts arrive
+        in the meantime, another flush starts when this one ends.
+        """
         served, self._unflushed = self._unflushed, []
         newest = max(ticket for ticket, _ in served)
 

@@ -236,9 +236,11 @@ class AsyncQueue(Generic[T]):
         claim: Callable[[float], R],
         try_now: Callable[[], R | None] = lambda: None,
     ) -> R:
-        """Wait for earlier puts, then retry `claim(seconds)` in a thread until the deadline.
+        """Wait for earlier puts, then write to the queue and return the result of the write.
 
-        The non-blocking `try_now` is called first, which avoids a thread if there is free space.
+        `try_now()` writes without blocking, or returns None. In that case, `claim(seconds)` writes
+        in a thread and waits that long for free space. It is repeated until the deadline, after
+        which its Full exception propagates.
         """
         coordinator = self._get_coordinator()
         coordinator.waiting += 1

@@ -22,7 +22,7 @@ class Throttle:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def admit(self) -> bool:
-        """Return whether the caller may proceed now. Otherwise it must await `wait()`."""
+        """Count a call, and return whether it is within the limit. If not, await `wait()`."""
         self._left -= 1
         return self._left >= 0
 

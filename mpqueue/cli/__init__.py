@@ -72,7 +72,7 @@ def _report_errors(command: Callable[[], int]) -> int:
 
 
 def _drop_output() -> None:
-    """Discard buffered output, so that Python does not fail again when it flushes at exit."""
+    """Redirect stdout to /dev/null, so that flushing it at exit cannot fail or block."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, sys.stdout.fileno())
     os.close(null)

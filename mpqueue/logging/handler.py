@@ -26,7 +26,7 @@ _IDLE = (0, 0)
 
 
 class _PerThread(threading.local):
-    # During handle(), the flushes that it must wait for, each as a queue and a ticket.
+    # The flushes that the running handle() must wait for, each as a queue and a flush number.
     flushes: list[tuple[Any, int]] | None = None
 
 
@@ -140,7 +140,10 @@ class QueueHandler(logging.handlers.QueueHandler):
             )
 
     def _publish(self, body: bytes, flushes: list[tuple[Any, int]]) -> bool:
-        """Put a record, but add its flush to `flushes`. Return False if the record was dropped."""
+        """Put a record without waiting for the disk. Return False if a full queue dropped it.
+
+        If the put needs a flush, append it to `flushes`, so that handle() can wait for it later.
+        """
         queue = self.queue
         encoded = body if queue._encode is None else queue._encode(body)
         try:

@@ -170,7 +170,10 @@ class QueueListener(logging.handlers.QueueListener):
     # ---- The listener thread
 
     def _monitor(self) -> None:
-        """Run the thread. A queue error ends it and is reported by `threading.excepthook`."""
+        """Process records until the listener stops, then return the unacked ones to the queue.
+
+        A queue error ends the thread and is reported by `threading.excepthook`.
+        """
         with contextlib.closing(self._watch), self._consumer:
             try:
                 while self._step():
@@ -179,7 +182,11 @@ class QueueListener(logging.handlers.QueueListener):
                 self._release_batch()
 
     def _step(self) -> bool:
-        """Handle at most one record. Return False if the thread must stop."""
+        """Process the next record, or flush and ack the current batch if no record is ready.
+
+        Records lost to corruption are reported to the handlers. Return False if the thread must
+        stop.
+        """
         stopping = self._stopping.is_set()
         try:
             item = self._next(0.0) if self._is_greenlet else self._consumer.reserve(0)
@@ -202,7 +209,11 @@ class QueueListener(logging.handlers.QueueListener):
         return self._add(item)
 
     def _add(self, item: mpqueue.Item) -> bool:
-        """Pass a record to the handlers. Return False if the thread must stop."""
+        """Pass a record to the handlers, and then ack it or add it to the current batch.
+
+        The batch is flushed and acked if it is full, is old enough, or contains a failed record.
+        Return False if the thread must stop.
+        """
         try:
             item.extend_lease(_LEASE_S)
             attempt = self._write(item, _NO_HANDLERS, True)
@@ -224,7 +235,10 @@ class QueueListener(logging.handlers.QueueListener):
         return True
 
     def _commit(self) -> bool:
-        """Flush the handlers and settle the batch. Return False if the thread must stop."""
+        """Flush the handlers, ack the written records of the batch, and retry the others.
+
+        Return False if the thread must stop.
+        """
         if not self._batch:
             return True
         flushed = watch.flush([attempt for _, attempt in self._batch])
@@ -246,7 +260,7 @@ class QueueListener(logging.handlers.QueueListener):
         return True
 
     def _release_batch(self) -> None:
-        """Return the unsettled records of the batch to the queue."""
+        """Empty the batch, returning its unacked records to the queue."""
         while self._batch:
             self._batch.pop()[0]._unreserve()
 
@@ -263,9 +277,11 @@ class QueueListener(logging.handlers.QueueListener):
     def _retry(
         self, item: mpqueue.Item, written: frozenset[int], errors: list[BaseException]
     ) -> bool:
-        """Retry a record until it is settled. Returns False if the listener must stop first.
+        """Retry a record until it is written and acked, or is given up as unwritable.
 
-        `errors` are those of the first attempt, or empty if only the flush of the batch failed.
+        An unwritable record is dead-lettered. `written` holds the id() of each handler that already
+        wrote the record and is skipped. `errors` are those of the first attempt, or empty if only
+        the flush of the batch failed. Return False if the listener must stop first.
         """
         attempts = 0
         backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
@@ -296,7 +312,11 @@ class QueueListener(logging.handlers.QueueListener):
     def _write(
         self, item: mpqueue.Item, written: frozenset[int], batch: bool = False
     ) -> watch.Attempt:
-        """Pass an item's record to the handlers. With `batch`, the caller must flush them."""
+        """Pass an item's record to the handlers whose id() is not in `written`.
+
+        Return the outcome, including any errors. If `batch` is true, handlers that buffer records
+        are not flushed, so the caller must flush them.
+        """
         attempt = watch.Attempt(written, batch)
         try:
             record = records.from_item(item)
@@ -309,7 +329,7 @@ class QueueListener(logging.handlers.QueueListener):
     def _is_outage(
         self, item: mpqueue.Item, errors: list[BaseException], written: frozenset[int]
     ) -> bool:
-        """Return whether a handler is at fault rather than the record.
+        """Return whether the errors mean that a destination is unavailable, whatever the record.
 
         A server that rejects one record raises OSError just as an unreachable server does, so the
         failing handlers are probed with a short message.
@@ -324,7 +344,12 @@ class QueueListener(logging.handlers.QueueListener):
         return any(map(_may_be_outage, self._emit(probe, written)))
 
     def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
-        """Dead-letter a record and report it. Returns False if the record is still in flight."""
+        """Dead-letter a record, and report that to the handlers.
+
+        If there is no space for the dead letter, return the record to the queue with a delay
+        instead. Return False if the move fails for another reason, which leaves the record in
+        flight.
+        """
         # The error text is omitted because it may quote the record.
         reason = f"cannot be logged: {type(error).__name__}"
         try:

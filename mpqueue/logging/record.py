@@ -71,7 +71,10 @@ def _as_json(values: dict[str, Any]) -> str:
 
 
 def _safe(value: Any, is_extra: bool) -> Any:
-    """Return the value if it is serializable, or else a string. Extras are converted one by one."""
+    """Return the value if JSON can represent it, and otherwise a string for it.
+
+    If `is_extra` is true and the value is a dict, each of its values is converted separately.
+    """
     try:
         _encoder.encode(value)
     except Exception:

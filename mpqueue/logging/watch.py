@@ -68,7 +68,7 @@ class Attempt:
     def __init__(self, skipped: frozenset[int] = frozenset(), batch: bool = False) -> None:
         self.skipped = skipped  # The handlers that wrote the record in an earlier attempt.
         self.batch = batch  # Whether flush() will be called for this attempt.
-        # The handlers that accepted the record and await that call, each with the record.
+        # The handlers that accepted the record but are not flushed yet, each with the record.
         self.buffered: dict[int, tuple[Any, logging.LogRecord]] = {}
         self.record: Any = None
         self.adopted: list[int] = []  # The handlers that were created during this attempt.
@@ -84,7 +84,7 @@ class Attempt:
         return self.skipped | (set(self.succeeded) - set(self.failed))
 
     def check(self, owner: object, name: str, result: object) -> None:
-        """Record an error if a method returned a coroutine instead of writing."""
+        """If a method's `result` is a coroutine, close it and record that as an error."""
         if inspect.iscoroutine(result):
             result.close()
             self.errors.append(AsynchronousMethod(owner, name))
@@ -141,7 +141,10 @@ def _unwrap(key: int) -> None:
 
 
 def _adopt(register: Callable[[logging.Handler], None], handler: logging.Handler) -> None:
-    """Register a new handler with logging, and watch it for the attempts that are running."""
+    """Register a new handler with logging, and wrap its methods to detect failures.
+
+    The methods are wrapped only if a listener is writing a record, and only until that write ends.
+    """
     with _lock:
         register(handler)
         for attempt in _attempts.copy().values():
@@ -164,7 +167,7 @@ def _watch_new_handlers() -> None:
 
 
 class Watch:
-    """The handlers that one listener watches."""
+    """Detects the failures of logging handlers for one listener, by wrapping their methods."""
 
     def __init__(self) -> None:
         _watch_new_handlers()
@@ -193,7 +196,7 @@ class Watch:
                 attempt.buffered.pop(key, None)
 
     def _refresh(self, handlers: Iterable[object]) -> None:
-        """Watch the current handlers of the process."""
+        """Wrap the methods of all current handlers of the process, and unwrap removed ones."""
         registered = logging._handlerList  # type: ignore[attr-defined]
         self._newest, self._handlers = registered[-1:], handlers
         # dictConfig() empties the registry, but leaves the handlers of other loggers attached.
@@ -236,9 +239,10 @@ def write(handler: Any, record: logging.LogRecord) -> None:
 
 
 def flush(attempts: list[Attempt]) -> set[int]:
-    """Flush the handlers that buffered the records of a batch, and return those that succeeded.
+    """Flush the handlers that buffered the records of a batch.
 
-    Only the last of the attempts may have errors.
+    Return the id() of each handler that is known to have written its records. Only the last of the
+    attempts may have errors.
     """
     handlers = {key: value for attempt in attempts for key, value in attempt.buffered.items()}
     flushed, thread = set(), threading.get_ident()
@@ -273,7 +277,10 @@ def _report(attempt: Attempt, handler: Any, record: logging.LogRecord, error: Ex
 
 
 def _flush_policy(handler: object) -> _Flush:
-    """Return when a handler must be flushed. Its methods must not be wrapped yet."""
+    """Return whether to flush a handler "never", after each "record" or after each "batch".
+
+    The handler's methods must not be wrapped yet.
+    """
     handle, emit, flush = (
         getattr(method := getattr(handler, name, None), "__func__", method)
         for name in WRITING_METHODS
@@ -289,7 +296,12 @@ def _flush_policy(handler: object) -> _Flush:
 def _handle(
     policy: _Flush, handler: Any, name: str, method: Callable[..., Any], record: Any
 ) -> Any:
-    """Write the record of the current attempt, unless the handler already has."""
+    """Wrap a handler's handle(): write the record, flush if needed, and note the outcome.
+
+    The outcome is stored in the Attempt of the listener that runs in this thread. A handler that
+    wrote the record in an earlier attempt is skipped. In any other thread, only the original method
+    is called.
+    """
     attempt = _attempts.get(threading.get_ident())
     if attempt is None:
         return method(record)
@@ -337,7 +349,10 @@ def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:
 
 
 def _handle_unrelated(attempt: Attempt, method: Callable[..., Any], record: Any) -> Any:
-    """Write a record that was logged during an attempt, and disregard any hidden failure."""
+    """Write a record that a handler itself logged while it was writing a queued record.
+
+    Errors that reach `handleError` meanwhile do not count as failures of the queued record.
+    """
     before = len(attempt.errors)
     try:
         return method(record)
@@ -346,7 +361,7 @@ def _handle_unrelated(attempt: Attempt, method: Callable[..., Any], record: Any)
 
 
 def is_retried(record: logging.LogRecord) -> bool:
-    """Return whether a listener keeps `record` queued if the running handler reports a failure."""
+    """Return whether a listener in this thread will send `record` again if the handler fails."""
     if (attempt := _current()) is None:
         return False
     queued = attempt.record

@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _check(path: str) -> int:
-    """Check the backup for corruption copied from the source queue, and return the exit code."""
+    """Read the backup and its dead letters, report unreadable items, and return the exit code."""
     with progress_bar.shown(), inspect(path) as view:
         for _ in view.items():
             pass

@@ -151,7 +151,7 @@ def _print_all(letter: DeadLetter) -> None:
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
-    """Open the queue. An encryption key is needed only to select dead letters by reason."""
+    """Open the queue. An encrypted one needs its key only if --reason is given."""
     if args.key_file is None and args.reason is None:
         return queues.open_raw(args.path)
     return key_file.open_queue(args.path, args.key_file)

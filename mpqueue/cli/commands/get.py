@@ -142,7 +142,10 @@ class _ItemWriter:
         self.undecodable = False
 
     def write(self, items: list[mpqueue.Item]) -> bool:
-        """Write and ack the items. Return False if an undecodable item must stop the command."""
+        """Write and ack the items. Return False if an undecodable item must stop the command.
+
+        If writing stops early, the remaining items return to the queue without counting an attempt.
+        """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
         for item in items if self._leased else ():
             with contextlib.suppress(StaleItem):
@@ -186,6 +189,8 @@ class _ItemWriter:
         """Write the items to stdout, and append to `written` each one that may be acked.
 
         If stdout is a pipe or a socket, an item is appended only after it has been read.
+        Undecodable items are handled as --undecodable specifies. Return the error of the item that
+        must stop the command, or None if there is none.
         """
         out, piped = sys.stdout.buffer, self._reader.exists
         for item in items:
@@ -244,7 +249,7 @@ class _ItemWriter:
 
 
 def _release(items: list[mpqueue.Item]) -> None:
-    """Release the unsettled items, so that this delivery does not count toward max_attempts."""
+    """Return the unacked items to the queue, without counting an attempt toward max_attempts."""
     for item in items:
         with contextlib.suppress(MpqueueError):  # Do not mask the original error.
             if not item.settled:

@@ -121,9 +121,9 @@ def _max_item(path: str) -> int:
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
-    An item counts as already imported if an earlier item had the same ID and the same location (see
-    `framing.location_of`). The deduplication key alone does not identify an item, because unrelated
-    items may share a key.
+    An item counts as already imported if an earlier item had the same ID and was exported from the
+    same queue and position (see `framing.location_of`). The deduplication key alone does not
+    identify an item, because unrelated items may share a key.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class _Importer:
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
-        """Put the entries and flush them as the queue's durability policy requires."""
+        """Put the entries that --skip does not exclude, and flush if the policy requires it."""
         first = min(self._to_skip, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
             raise exit_codes.UsageError(
@@ -172,10 +172,11 @@ class _Importer:
             self._flush()
 
     def _put_ordinary(self, entries: Sequence[framing.Entry]) -> Iterator[framing.Entry]:
-        """Put the entries that need only their ID as a key, and yield the others in between.
+        """Put the simple entries directly, and yield each other entry for the caller to put.
 
-        This is a shortcut for most items of an export. It yields an entry that cannot be put at
-        once, so that the caller waits for space or reports the error.
+        Most entries of an export are simple: they have no deduplication key of their own, so their
+        ID serves as the key. An entry that cannot be put at once is also yielded, so that the
+        caller waits for space or reports the error. The order of the entries is preserved.
         """
         if not self._window or self._queue._encode is not None:
             yield from entries
@@ -198,7 +199,11 @@ class _Importer:
                 self._warn_of_repeats(entry, identity)
 
     def _is_repeatable(self, entry: framing.Entry) -> bool:
-        """Return whether a second run would see this entry again. Only exports name a codec."""
+        """Return whether running the command again would read this entry again.
+
+        That is assumed unless the input is a pipe that may come from `mpqueue get`, which removes
+        the items that it writes. An entry that names a codec comes from an export instead.
+        """
         return not self._piped or entry.codec is not None
 
     def _flush(self) -> None:
@@ -236,7 +241,9 @@ class _Importer:
     def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
         """Put the item with `identity` prefixed to its deduplication key, and return the key used.
 
-        The prefix is removed when the key is read back.
+        `identity` is the item's ID, followed by its place in the source queue if it has moved. The
+        prefix is removed when the key is read back. If the combined key is too long, the item is
+        put without its own key, with a warning.
         """
         qualified = identity + b"\0" + key
         used = self._claim_first(entry, [qualified, identity])
@@ -245,7 +252,11 @@ class _Importer:
         return used
 
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
-        """Put the item with its deduplication key, adding a prefix if another item has that key."""
+        """Put the item with its own deduplication key, and return the key used.
+
+        If the queue already knows that key but stores no item with this ID, put the item with
+        `identity` prefixed to the key, so that it is not dropped as a duplicate.
+        """
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
             self._warn(
@@ -284,7 +295,11 @@ class _Importer:
         return None
 
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
-        """Put the item without flushing. Return False if it was deduplicated."""
+        """Put the item without flushing it. Return False if it was dropped as a duplicate.
+
+        If the queue is full, flush the earlier items and wait for space. Give up and raise after
+        _STALL_S seconds in which no consumer could free any.
+        """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         deadline = time.monotonic() + _STALL_S
         while True:
@@ -310,7 +325,10 @@ class _Importer:
         return seq != 0
 
     def _record(self, seq: int, ticket: int | None) -> None:
-        """Record the result of a put, whose `seq` is 0 for a duplicate."""
+        """Count a put unless it was a duplicate (`seq` is 0), and remember the flush it needs.
+
+        `ticket` is the number of that flush. The highest one covers all earlier puts.
+        """
         if ticket is not None and ticket >= (self._ticket or 0):
             self._ticket = ticket
         self._put += seq != 0

@@ -136,9 +136,9 @@ def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
     """Return whether the last item written to the log file is still unacked in the queue.
 
     Items are acked in order. If the last written item is no longer unacked, no written item can be
-    redelivered, so there is nothing to skip. The caller must then discard the sink offset
-    (`file.position`). That offset may come from a copy of the queue, or from before the queue's
-    files were rolled back, and would then cause new items to be skipped.
+    redelivered, so there is nothing to skip. The caller must then discard `file.position`, which
+    identifies that item. It may come from a copy of the queue, or from before the queue's files
+    were rolled back, and would then cause new items to be skipped.
     """
     if file.position is None:
         return False
@@ -156,7 +156,11 @@ def _write(
     file: RotatingFile,
     line: Callable[[mpqueue.Item], bytes],
 ) -> bool:
-    """Write and ack a batch. Returns False if an undecodable item was dead-lettered."""
+    """Append the items that the file does not contain yet, in order, and ack the batch.
+
+    An undecodable item is dead-lettered if possible, and the result is then False. After an error,
+    the items return to the queue without counting an attempt.
+    """
     try:
         items = sequencer.in_order(reserved)
         entries, times, done = [], {}, []

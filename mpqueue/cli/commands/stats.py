@@ -139,9 +139,9 @@ def _read_attached(path: str) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
 
 
 def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
-    """Read the statistics without write permission.
+    """Read the statistics without write permission, and return the Stats and JSON document.
 
-    If the queue awaits recovery, Stats is unavailable and the items are counted by scanning.
+    If the queue awaits recovery, the Stats is None and the items are counted by scanning.
     """
     with inspect(path) as view:
         stats = read_stats(view)

@@ -84,7 +84,11 @@ def _from_any_json(value: Mapping[str, Any]) -> framing.Entry:
 
 
 def _from_json(value: Mapping[str, Any]) -> framing.Entry:
-    """Convert the line of an ordinary item quickly, and leave the others to `_from_any_json`."""
+    """Convert a parsed line of an export to an entry.
+
+    A line with only the usual fields is converted here, for speed. `_from_any_json` converts or
+    rejects the others.
+    """
     try:
         name, at, attempts = value["id"], value["enqueued_at"], value["attempts"]
         headers, codec, body = value["headers"], value.get("codec"), value["body"].encode()
@@ -113,7 +117,10 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
 
 @functools.lru_cache(256)
 def _packed_prefix(prefix: str) -> bytes:
-    """Return the UUID and epoch of a packed ID. Raise ValueError unless `prefix` is canonical."""
+    """Convert the "uuid:epoch" part of an item ID to its binary form.
+
+    Raise ValueError unless `prefix` is written exactly as mpqueue would write it.
+    """
     name = f"{prefix}:0"
     if not _ID.fullmatch(name) or extension.unpack_origin(extension.pack_origin(name)) != name:
         raise ValueError(prefix)

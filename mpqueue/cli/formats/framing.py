@@ -58,7 +58,7 @@ class Entry(NamedTuple):
     codec: str | None = None
     """The codec of the item's source queue, if known. `body` has already been decrypted."""
     location: bytes = b""
-    """Where the item was exported from, if it had moved since its first put. See `location_of`."""
+    """The source queue and sequence number, as "UUID:SEQ", if they differ from those in the ID."""
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
@@ -426,10 +426,11 @@ def headers_problem(headers: Any) -> str:
 
 
 def location_of(item: Any, uuid: str) -> str:
-    """Return "UUID:SEQ" for an item in the queue `uuid`, or "" if the item has never moved.
+    """Return an item's queue and sequence number as "UUID:SEQ", or "" if it never moved.
 
-    An item keeps its ID when it moves between queues. With the location, `import` can tell an item
-    that is returning from another queue from an item whose export is being imported twice.
+    `uuid` identifies the queue that holds the item. An item keeps its ID when it moves between
+    queues. With the location, `import` can tell an item that is returning from another queue from
+    an item whose export is being imported twice.
     """
     name, seq = item.id, item.seq
     return "" if name.startswith(uuid) and name.endswith(f":{seq}") else f"{uuid}:{seq}"
@@ -449,7 +450,10 @@ def encoder(form: str, uuid: str, **fields: str) -> Encoder:
 
 
 def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
-    """Assemble the lines directly, which is several times faster than json.dumps()."""
+    """Return a function that formats an item and its body as a line of JSON.
+
+    It assembles the text directly, which is several times faster than json.dumps().
+    """
     end = f", {_members(fields)}}}\n" if fields else "}\n"
 
     def encode(item: Any, body: bytes) -> bytes:

@@ -69,7 +69,7 @@ class Change(NamedTuple):
     recent: bool
     """Whether `flushes` covers only this interval."""
     puts: Mapping[int, float]
-    """Items put per second by each member, keyed by incarnation."""
+    """Items put per second by each attached handle, keyed by its `Member.incarnation`."""
     depths: Sequence[int] = ()
     """The depth history for the interactive display, oldest first."""
 

@@ -222,7 +222,10 @@ class _Screen:
         print("\x1b[H" + "\n".join(lines), end="\x1b[H", flush=True)
 
     def wait(self, signals: SignalPipe, seconds: float) -> bool:
-        """Wait for a key press, a signal or the timeout. Return True if the user pressed q."""
+        """Wait for a key press, a signal or the timeout. Return True if the user pressed q.
+
+        On Ctrl-Z, restore the terminal and suspend the process until it is continued.
+        """
         watched = [fd for fd in (signals.descriptor, self._keyboard) if fd is not None]
         ready, _, _ = select.select(watched, [], [], max(0.0, seconds))
         if signals.descriptor in ready and signal.SIGTSTP in signals.read():

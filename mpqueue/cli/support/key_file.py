@@ -164,9 +164,9 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 def codec_field(codec: str) -> dict[str, str]:
     """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
 
-    `get` writes this JSON field instead of the `codec` field, which would make `put` refuse an
-    item if the destination has a different codec. A filter between `get` and `put` reads ahead, so
-    `get` would already have acked the refused item.
+    The field names the codec of the bodies in JSON output. `get` writes it instead of the `codec`
+    field, which would make `put` refuse an item if the destination has a different codec. A filter
+    between `get` and `put` reads ahead, so `get` would already have acked the refused item.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -36,7 +36,7 @@ def shown(enabled: bool = True) -> Iterator[None]:
 
 
 def stdout_is_hidden() -> bool:
-    """Return whether stdout cannot reach the terminal, either directly or through a pipeline."""
+    """Return whether stdout is neither a terminal nor a pipe or socket that may lead to one."""
     return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
 
 

@@ -32,10 +32,11 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 
 
 def put_count(queue: mpqueue.Queue[Any], estimate: int) -> int:
-    """Return the number of items that this handle added, or `estimate` if the member table is full.
+    """Return the number of items that this handle added, according to the queue's own count.
 
-    The count in the member table is exact. The caller's own count, `estimate`, can miss a put that
-    stored its item and was then interrupted by a signal.
+    That count is exact, but the queue keeps it for at most `max_members` handles. For any other
+    handle, return `estimate`. This is the caller's count, which can miss a put that stored its item
+    and was then interrupted by a signal.
     """
     own = (member for member in queue.members() if member.incarnation == queue._incarnation)
     return next((member.items_enqueued for member in own), estimate)

@@ -50,7 +50,11 @@ def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str 
 
 
 class ServiceMonitor(Monitor):
-    """Reports a supervisor's state to systemd, and starts the output watchdog on a signal."""
+    """Reports the state of `exec` or `work` to systemd.
+
+    After a termination signal, it also starts the timer that keeps a full stdout or stderr pipe
+    from delaying the exit.
+    """
 
     def __init__(self) -> None:
         self._notifier = Notifier()

@@ -1,5 +1,8 @@
 /* ack.c - Settle items in any order.
  *
+ * Delivery is at least once: a delivered item stays in the queue until it is acked, so if the
+ * consumer dies, the next one receives its unacked items.
+ *
  * An item is settled when it is acked, skipped, lost, or found to be a gap. Settlements accumulate
  * in consumer->record. The control file has two copies of that record, of which one is active. A
  * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.

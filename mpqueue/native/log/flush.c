@@ -1,5 +1,9 @@
 /* flush.c - Flush published frames to disk. All durability policies use the same procedure.
  *
+ * By default, an item survives a power cut once its put has returned, because the put waits here
+ * until the item is on disk. If a flush fails, the caller gets an error instead of silent data
+ * loss, and puts are refused in every process until the queue is recovered.
+ *
  * A flush takes the next flush number, takes a snapshot of the tail, and calls msync from the
  * durable watermark to that tail. It then raises flush_done and the watermark and wakes waiters.
  *

@@ -1,5 +1,9 @@
 /* claim.c - The three steps of a put: claim frames, write their bodies and publish them.
  *
+ * Items are delivered in the order in which they were accepted, unless they are delayed or retried.
+ * This file sets that order by numbering the items under the header lock. If the disk is full, a
+ * put fails with an error and adds no item, instead of losing data silently.
+ *
  * To claim, a producer holds the header lock, writes CLAIMED frame headers after the tail, and
  * advances the tail with a single store. If it dies before that store, the queue is unchanged.
  * To publish, it changes the frames to READY. It does not wait, acquire locks or check for

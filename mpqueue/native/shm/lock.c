@@ -1,5 +1,8 @@
 /* lock.c - The header lock, which serializes claims and survives the death of its holder.
  *
+ * Killing a process, even with SIGKILL, never loses an accepted item or deadlocks the others. This
+ * file prevents the deadlock: a waiter takes over the lock from a holder that has died.
+ *
  * The owner word (incarnation << 1 | waiters bit) provides mutual exclusion. It changes only by
  * compare-and-swap. The named semaphore only lets waiters sleep, so a lost or extra post can
  * delay a waiter but cannot break exclusion. Work under the lock is committed by a single store,

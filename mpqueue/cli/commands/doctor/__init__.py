@@ -306,7 +306,11 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
 
 
 def _is_sparse(view: Inspection, generation: int) -> bool:
-    """Return whether a segment has holes that a put could write to."""
+    """Return whether a put could write to a part of a segment file that has no disk blocks.
+
+    `generation` is the number in the file's name. A file whose blocks the consumer freed on purpose
+    does not count, because it receives no more puts.
+    """
     try:
         file = (view.path / layout.segment_name(generation)).stat()
         if allocated_bytes(file) == file.st_size:

@@ -25,9 +25,9 @@ from mpqueue.reader.stats import free_bytes_by_limit
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
 _SEGMENTS_MAX = layout.RING // 2
 
-# Each key is a field of the control file that identifies a member that other processes wait for.
-# Each value holds the field that changes when that member makes progress, and the message to show
-# if the member makes none.
+# Each key is a field of the control file that identifies a process that others wait for. Each value
+# holds the field that changes when that process makes progress, and the message to show if it makes
+# none.
 _HOLDERS = {
     "owner": ("tail_select", "holds the header lock, which blocks all puts"),
     "flush_owner": ("flush_done", "has not finished a flush, which blocks durable puts"),
@@ -50,7 +50,7 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
 
 
 def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
-    """Check `capacity`, `max_bytes` and `max_segments`."""
+    """Yield a message with a remedy if `capacity`, `max_bytes` or `max_segments` blocks puts."""
     options, control = view.options, view.source.control
     refused = False
     if now is not None and control is not None:
@@ -102,7 +102,11 @@ def _ways_to_free_space(now: Stats | None) -> str:
 
 
 def detached_segments(view: Inspection) -> list[int]:
-    """Return the disk bytes of each detached segment, or nothing if the queue awaits recovery."""
+    """Return the disk bytes of each old segment file that is kept only for a few unacked items.
+
+    Such a file is called detached. Its items are slow, delayed or being retried. The list is empty
+    if the queue awaits recovery.
+    """
     control = view.source.control
     if control is None or not control.values["held_segments"]:
         return []
@@ -115,7 +119,10 @@ def detached_segments(view: Inspection) -> list[int]:
 
 
 def describe_detached(view: Inspection) -> str:
-    """Say how many of the segments in use are detached. There must be at least one."""
+    """Say how many segment files are kept only for slow, delayed or retried items.
+
+    There must be at least one such file.
+    """
     assert view.source.control is not None
     values, sizes = view.source.control.values, detached_segments(view)
     detached = len(sizes)
@@ -149,7 +156,11 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
 
 
 def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
-    """Return the arguments for `mpqueue set`, or none if the limits cannot be raised."""
+    """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
+
+    `max_segments` is capped at its maximum, or raised to it if the other changes require that.
+    Return an empty list if the limits cannot be raised.
+    """
     if "max_segments" in changes:
         if options["max_segments"] == _SEGMENTS_MAX:
             return []
@@ -213,10 +224,11 @@ def _stalled_processes(view: Inspection) -> Iterator[str]:
 
 
 def _holders(view: Inspection) -> set[tuple[str, int, int]]:
-    """Return a tuple for each live member that other processes may be waiting for.
+    """Return a tuple for each live process that others may be waiting for.
 
-    The tuple holds the key in `_HOLDERS`, the member's incarnation and the current value of the
-    progress field. A tuple that stays the same over time indicates a stalled member.
+    The tuple holds the key in `_HOLDERS`, the unique number of the process's queue handle and the
+    current value of the progress field. A tuple that stays the same over time indicates a stalled
+    process.
     """
     if (control := view.source.control) is None:
         return set()

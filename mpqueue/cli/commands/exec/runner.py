@@ -120,7 +120,7 @@ class Runner(Supervisor):
         return False
 
     def _group(self, items: Items) -> None:
-        """Add the items to the pending batches, normally as a single batch.
+        """Queue reserved items for a command to run on, normally as a single batch.
 
         An item on its final retry gets its own batch, so that no other item can make it fail.
         """
@@ -224,7 +224,11 @@ class Runner(Supervisor):
             self._handle_failure(items, cause, command.pipe.tail)
 
     def _handle_failure(self, items: Items, cause: str, tail: bytes) -> None:
-        """Retry or dead-letter a single item, or bisect a batch."""
+        """Handle a failed command: retry or dead-letter a single item, or retry a batch in halves.
+
+        If the runner is stopping, a batch is returned to the queue instead. `tail` is the end of
+        the command's stderr.
+        """
         if len(items) == 1:
             self.deliveries.fail(items[0], cause, _failure_reason(cause, tail))
             return
