@@ -112,7 +112,7 @@ CODE_OF_BYTE: Final = tuple(
 )
 """The state code for each byte value, correcting one flipped bit, or -1 if there is none.
 
-A frame with a mark is published, so its code is READY.
+The codes in MARKS are written only to frames that are already published, so they map to READY.
 """
 
 
@@ -344,7 +344,7 @@ def cursor_slot_bytes(window: int) -> int:
 
 
 def keys_offset(attempts_offset: int, window: int) -> int:
-    """Return the offset in `control` of the deduplication ring, which follows the attempts."""
+    """Return the offset of the deduplication table in `control`, after the attempts table."""
     return (attempts_offset + 8 * window + PAGE - 1) & ~(PAGE - 1)
 
 

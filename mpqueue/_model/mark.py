@@ -1,7 +1,11 @@
 """Encode and decode marks, mirroring `native/log/mark.c`.
 
-A mark is the state word of a frame when it records whether the item is held or settled. The frame's
-checksums do not cover it, so it has four check bits. If they do not match, only its code is used.
+The first 8 bytes of a frame are its state word. The consumer can overwrite them with a mark, which
+records that the item is held (still unfinished although the consumer has moved on) or settled. A
+held item's mark also stores its attempts and the due time of its retry.
+
+The frame's checksums do not cover the mark, so it has four check bits. If they do not match, only
+the type code in its lowest byte is used.
 """
 
 from __future__ import annotations
@@ -21,7 +25,12 @@ CODE_OF_BYTE: Final = tuple(
 
 
 class Mark(NamedTuple):
-    """A decoded mark. `due` is Unix time in nanoseconds. A field that does not apply is 0."""
+    """The consumer's record of an item, decoded from the first 8 bytes of the item's frame.
+
+    `attempts` is the number of deliveries, and `due` is the time of the retry as Unix time in
+    nanoseconds. `number` is the serial number of a "settled" mark. A field that does not apply is
+    0.
+    """
 
     attempts: int = 0
     due: int = 0
@@ -35,7 +44,10 @@ def _check_bits(payload: int) -> int:
 
 
 def held(attempts: int) -> int:
-    """Return the mark of a held item without a due time, whose last attempt is not confirmed."""
+    """Return the frame state word for an unfinished item with `attempts` deliveries.
+
+    The word has no due time, and does not attribute the last failure to the item itself.
+    """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 
 
@@ -54,7 +66,11 @@ def decode(state: int) -> Mark | None:
 
 
 def is_held(state: int, settled_marks: int) -> bool:
-    """Return whether an item below the window start is held, given the committed mark number."""
+    """Return whether an item below the ack window is unsettled, given its frame state word.
+
+    A word that says "settled" takes effect only if its serial number is at most `settled_marks`,
+    the last number that the consumer committed.
+    """
     code = CODE_OF_BYTE[state & 0xFF]
     if code != layout.MARK_SETTLED:
         return code != 0
@@ -62,7 +78,10 @@ def is_held(state: int, settled_marks: int) -> bool:
 
 
 def hole_bytes(state: int) -> int:
-    """Return the size of the hole that a frame with this state word begins, or 0."""
+    """Return the size of the freed byte range that starts at a frame with this state word.
+
+    Such a range replaces consecutive settled frames. Return 0 if the word does not start one.
+    """
     units = state >> PAYLOAD_SHIFT
     valid = state & 0xFFF == _check_bits(units) << 8 | layout.HOLE
     return units * layout.FRAME_ALIGN if valid else 0

@@ -97,7 +97,7 @@ def free_on_disk(path: str | os.PathLike[str], segment_size: int, allocated: int
     Args:
         path: The queue directory. If it cannot be examined, the disk is assumed to be unlimited.
         segment_size: The queue's option.
-        allocated: The unused bytes in the last segment and the prepared one.
+        allocated: The unused bytes in the segment being written and in the preallocated next one.
         kept: The number of empty segments that are kept for reuse.
     """
     with contextlib.suppress(OSError):

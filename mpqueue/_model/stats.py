@@ -87,7 +87,8 @@ class Stats:
         floor_lag_items: The difference between `next_seq` and `floor`.
         epoch: A number that increases when the queue is opened after a system crash or a copy.
         segments: The number of segment files in use, including those that are preallocated or are
-            waiting to be reclaimed. Trimmed segments count only by the size of their items.
+            waiting to be reclaimed. Segments whose settled items were freed from the disk count
+            only by the size of their remaining items.
         kept_segments: The number of freed segment files kept for reuse.
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
             `meta`. It excludes `corrupt/` and `dead/`.

@@ -44,7 +44,7 @@ Kind = Literal[
     "retry",
     "rejected",
     "undecodable",
-    "compressing",  # The worker has a compressed file open. `cause` is its description.
+    "compressing",  # The worker has a compressed file open. `cause` is its path.
     "exiting",  # The worker has written its output, or `cause` says why it could not.
 ]
 
@@ -69,7 +69,7 @@ class WorkerEnd:
     lifeline: Connection
 
     def die_with_supervisor(self) -> None:
-        """Have the kernel kill this process group when the other end of the lifeline is closed.
+        """Start a process group that the kernel kills when the supervisor closes `lifeline`.
 
         PR_SET_PDEATHSIG would not reach the subprocesses of a job, and under the forkserver start
         method the supervisor is not the worker's parent.
@@ -133,7 +133,10 @@ class Channel:
         self._socket.sendall(JOB * len(batch) + END)
 
     def recall(self) -> bytes:
-        """Take back and return the tokens that the worker has not read."""
+        """Take back and return the one-byte tokens that the worker has not read from its socket.
+
+        Each JOB token stands for a job that has not started.
+        """
         try:
             return self.worker_end.tokens.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -163,7 +166,7 @@ _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
 
 
 def _close_lifelines() -> None:
-    """Close a forked child's copies of the lifelines.
+    """Close a forked child's copies of the pipes whose closing kills the workers.
 
     An open copy would keep the workers alive after the supervisor has died.
     """

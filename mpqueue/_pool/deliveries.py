@@ -178,7 +178,11 @@ class Deliveries:
                 self._monitor.report(f"{describe([item])}: {cause}; dead-lettered", details)
 
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
-        """Postpone dead-lettering an item, because settling the other items can free space."""
+        """Release an item that could not be dead-lettered for lack of space, to try again later.
+
+        Settling the other items can free space. With `until_empty`, raise `error` instead if this
+        is a repeated failure and only such items remain.
+        """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason
             summary, _, details = reason.partition("\n")

@@ -41,7 +41,11 @@ class Application:
 
 
 def main(application: Application, end: WorkerEnd, method: str, inherited: output.Files) -> None:
-    """Run a worker that the start method `method` created, and that shares `inherited` files."""
+    """Run a worker process: set it up, run jobs until told to quit, and flush its output.
+
+    `method` is the multiprocessing start method. `inherited` lists the supervisor's open files,
+    which a forked worker shares.
+    """
     end.die_with_supervisor()
     if method == "fork":
         output.after_fork()

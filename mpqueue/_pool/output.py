@@ -58,7 +58,10 @@ def regular_files() -> Files:
 
 
 def compressed_file() -> str:
-    """Describe an open compressed file, which only closing completes. Return "" if none exists."""
+    """Return the path of a compressed file that is open for writing, or "" if there is none.
+
+    Such a file is incomplete until it is closed.
+    """
     found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
     for file in found:
         with contextlib.suppress(AttributeError, OSError):  # It may write to memory.
@@ -67,7 +70,11 @@ def compressed_file() -> str:
 
 
 class _RecordingOpen:
-    """A replacement for open(). Like the original, it is not bound as a class attribute."""
+    """A replacement for open() that records the opened files, so that they can be flushed.
+
+    It is a callable object because, like the built-in, it must not become a bound method when it is
+    stored in a class.
+    """
 
     def __init__(self, opened: Files) -> None:
         self._open, self._opened = builtins.open, opened

@@ -130,7 +130,11 @@ class Scheduler(Supervisor):
                 self._recall(worker)
 
     def _recall(self, worker: Worker) -> None:
-        """Reduce a worker's batch to the job that is running, and start that job's timeout."""
+        """Reduce a worker's batch to the job that is running, and start that job's timeout.
+
+        Jobs that have not started return to the queue, finished jobs are settled, and an attempt is
+        counted for the running job. Later batches may be made smaller.
+        """
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
         started = worker.first + len(worker.items)
@@ -223,9 +227,11 @@ class Scheduler(Supervisor):
             self.stop(WorkerStartError(f"cannot start a worker process: {error}"))
 
     def _remove(self, worker: Worker, failure: str = "") -> None:
-        """Reap a worker. A job that it was running fails, unless the job was canceled.
+        """Kill what is left of a worker's process group, and settle the worker's jobs.
 
-        `failure` says why a worker that is quitting, or its subprocesses, must be killed.
+        The running job fails, or is released if it was canceled. Possible loss of output is
+        reported, and a death during startup may stop the pool. `failure` says why a worker that is
+        quitting, or its subprocesses, must be killed.
         """
         self._workers.remove(worker)
         with contextlib.closing(worker):
@@ -246,7 +252,10 @@ class Scheduler(Supervisor):
                 self._start_failed(code, cause)
 
     def _quit(self, worker: Worker) -> None:
-        """Give an idle worker and its subprocesses the rest of the grace period to exit."""
+        """Tell an idle worker to exit within the rest of the grace period.
+
+        The worker and its subprocesses get at least QUIT_SECONDS.
+        """
         grace = math.inf if self.policy.grace is None else self.policy.grace
         used = max(0.0, time.monotonic() - self._stopped_at)
         worker.quit(max(grace - used, QUIT_SECONDS))
@@ -257,7 +266,10 @@ class Scheduler(Supervisor):
         return min(checks, default=math.inf)
 
     def _check_exits(self, kill: bool = False) -> None:
-        """Remove the quitting workers that have finished, and kill those that are out of time."""
+        """Remove the quitting workers that have finished, and kill those that are out of time.
+
+        If `kill` is true, kill the unfinished ones without waiting for their deadline.
+        """
         for worker in [each for each in self._workers if each.quitting]:
             worker.lingering = worker.has_exited()
             if worker.lingering and not worker.has_subprocesses():

@@ -61,7 +61,7 @@ class Worker(Child):
         self.first = 0
         """The position of `items[0]` in the batch."""
         self.working = False
-        """Whether the process has yet to reply to its batch."""
+        """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0
         self.recalled = False
         """Whether the jobs that had not started were taken out of the batch."""
@@ -86,10 +86,11 @@ class Worker(Child):
         return taken
 
     def recall(self) -> tuple[list[Item[Any]], bool]:
-        """Take back the jobs that have not started. Return them and whether the batch has ended.
+        """Take back the jobs that have not started.
 
-        A live worker always keeps the first job of its batch. Otherwise a worker that is slow to
-        wake up could lose every batch without running a job.
+        Return their items, and whether the worker had already finished the whole batch. A live
+        worker always keeps the first job of its batch. Otherwise a worker that is slow to wake up
+        could lose every batch without running a job.
         """
         self.recalled = True
         tokens = self.channel.recall()

@@ -95,7 +95,10 @@ class Database(Protocol):
         """
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
-        """Take the table's relay lock and return its release function, or None if it is held."""
+        """Take the lock that lets only one relay read the outbox `table`, without waiting.
+
+        Return a function that releases the lock, or None if the lock is already held.
+        """
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings and a description of their weakness ("" if none)."""

@@ -100,7 +100,11 @@ class Sequencer:
         self._last = last or _NO_OFFSET
 
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
-        """Return the reserved items that can be sent now, and return the others to the queue."""
+        """Return the reserved items that can be sent now without breaking the offset order.
+
+        Each other item is moved to the end of the queue, or dead-lettered if it was rejected
+        earlier. If there is no space for that, it is postponed.
+        """
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
         behind = bool(items) and min(map(_SEQ, items)) <= self._last[1]

@@ -117,7 +117,7 @@ class RotatingFile:
         self._attach()
 
     def _attach(self) -> None:
-        """Lock the checkpoint file, and open the data file at the checkpoint."""
+        """Open and lock the checkpoint file, restore the saved state and open the data file."""
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
             model = descriptors.stat_first(self.path, f"{self.path}.1")
@@ -203,7 +203,11 @@ class RotatingFile:
     def _resume(
         self, entries: deque[tuple[Position, bytes]], times: Mapping[Position, float]
     ) -> deque[tuple[Position, bytes]]:
-        """Commit the entries that an interrupted batch already wrote, and return the others."""
+        """Skip the leading entries that an interrupted batch already wrote, and return the rest.
+
+        A partly written entry is completed, and the checkpoint is advanced past the skipped
+        entries. Bytes that match no entry are kept and cause a warning.
+        """
         matched = bytearray()
         present, last = 0, self._position
         while entries:
@@ -296,7 +300,10 @@ class RotatingFile:
         self._write_checkpoint()
 
     def _follow(self) -> None:
-        """Adapt to changes that other programs have made to the file since the last batch."""
+        """Reopen the file if another program moved or replaced it, or adopt its changed size.
+
+        In both cases, a new checkpoint is written.
+        """
         try:
             named = os.stat(self.path)
         except FileNotFoundError:
@@ -326,7 +333,7 @@ class RotatingFile:
         self._flush_directory()
 
     def _adopt(self, size: int) -> None:
-        """Continue after the existing contents, terminating the last line if necessary."""
+        """Treat the first `size` bytes as committed, and add a final newline if they lack one."""
         self._size = size
         self._tail = _bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
@@ -367,7 +374,11 @@ class RotatingFile:
         os.fdatasync(self._sidecar.fileno())
 
     def _find_interrupted_batch(self, saved: Checkpoint) -> None:
-        """Open the data file that the checkpoint describes, and check for an interrupted batch."""
+        """Open the data file that `saved` describes, and check for an interrupted batch.
+
+        Set `_resuming` if the bytes after the saved size may belong to such a batch. Warn if the
+        file no longer matches the checkpoint.
+        """
         path = self._find_inode(saved.inode)
         if path is None:
             return

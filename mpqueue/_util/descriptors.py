@@ -95,7 +95,7 @@ def open_or_create(path: str, flags: int, model: os.stat_result | None, mode: in
 
 
 def open_like(path: str, model: str) -> Descriptor:
-    """Open `path` for update. A new file gets the owner, group and mode of the file `model`."""
+    """Open `path` to read and write. A new file gets the owner, group and mode of `model`."""
     reserve_standard_streams()
     flags = os.O_RDWR | os.O_NOFOLLOW
     found = os.stat(model)

@@ -3,7 +3,7 @@
 Resuming a generator does not prove that its previous value was processed, as `yield_check`
 explains. A frame does not record its suspensions, so the interpreter is asked to report them.
 Python 3.11 lacks `sys.monitoring`, so there a profile function runs from get() until the yield or
-the task_done() call. Nothing is refused if a profiler already uses that function.
+the task_done() call. Nothing is refused if a profiler has already installed its own.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _this_thread = _PerThread()
 
 
 class Suspensions:
-    """The generators that were running during a get() call on one queue."""
+    """Tracks whether the generators that called one queue's get() have yielded since then."""
 
     def __init__(self) -> None:
         self.used = False
@@ -119,7 +119,11 @@ def _on_profile_event(frame: FrameType, event: str, value: object) -> None:
 
 
 def _left(frame: FrameType, offset: int) -> None:
-    """Record that a generator has yielded, awaited or ended."""
+    """Handle a generator that has yielded, awaited or ended.
+
+    A yield is recorded in every `Suspensions` object that watches the generator. A yield or an end
+    stops the watching, and an await is ignored.
+    """
     key, awaited = (id(frame), frame.f_code), _this_thread.awaited
     if key not in awaited:
         return

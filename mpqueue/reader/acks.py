@@ -1,7 +1,8 @@
 """Read the ack window and the delivery counts, and decide which items are settled.
 
-The control file is the source if it is current. Otherwise the newest valid cursor slot is used. An
-item whose state is uncertain counts as unacked, which at worst causes a redelivery.
+The ack window is a bitmap with one bit for each recently read item. It is taken from the control
+file if that file is current (valid and built since the last boot), and otherwise from the cursor
+file. An item whose state is uncertain counts as unacked, which at worst causes a redelivery.
 """
 
 from __future__ import annotations
@@ -19,13 +20,18 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """The ack state of a queue. Below the window start, an item is settled unless it is held.
+    """Records which items of a queue are settled, which means acked, skipped or lost.
+
+    A bitmap, the ack window, covers the items from `window_start` on. An earlier item is settled
+    unless it is held, which means that the window moved past it while it was unfinished. The state
+    of such an item is stored in its frame header, in a word called the mark.
 
     Attributes:
         window_start: The first sequence number in the ack window.
         window_position: The position of that item's frame.
         held_items: The number of held items, or None if the count is lost.
-        settled_marks: The committed mark number. An item whose mark has a higher one is still held.
+        settled_marks: The serial number of the last "settled" mark that the consumer committed. An
+            item whose mark has a higher number is still held.
     """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
@@ -46,7 +52,11 @@ class Acks:
         self._unparsed = control  # Parsed on demand, because the attempts table is large.
 
     def rely_on_marks(self, window_start: int, window_position: int) -> None:
-        """Set the window start of a queue without a cursor, and let every mark take effect."""
+        """Set the start of the ack window for a queue whose cursor file is lost.
+
+        The frame headers alone then determine which earlier items are settled. A header that says
+        "settled" is trusted even if the consumer may not have committed that change.
+        """
         self.window_start, self.window_position = window_start, window_position
         self.held_items, self.settled_marks = None, layout.MASK64
 
@@ -62,7 +72,10 @@ class Acks:
         return self.passed(seq)
 
     def passed(self, seq: int) -> bool:
-        """Return whether an item is settled or held, which shows that a consumer has read it."""
+        """Return whether the consumer has moved past an item, which is then settled or held.
+
+        This is true if the item is below the ack window or its bit in the window is set.
+        """
         if seq < self.window_start:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
@@ -89,7 +102,10 @@ class Acks:
         return total
 
     def bitmap(self) -> bytes:
-        """Return the ack window as a cursor bitmap, from the word that holds the window start."""
+        """Return the ack window as a bitmap in the format of the cursor file.
+
+        The first bit belongs to `window_start` rounded down to a multiple of 32.
+        """
         indexes = range(self.window_start >> 5, max(self._words, default=-1) + 1)
         return struct.pack(f"<{len(indexes)}I", *(self._words.get(index, 0) for index in indexes))
 
@@ -100,7 +116,7 @@ class Acks:
         return self.unmarked_attempts().get(seq, 0)
 
     def unmarked_attempts(self) -> Mapping[int, int]:
-        """Return delivery counts by seq, for the items whose frame header does not store one."""
+        """Return delivery counts by seq. A count in a frame header takes precedence over these."""
         if self._unparsed is not None:
             self._load_attempts(self._unparsed)
             self._unparsed = None

@@ -105,7 +105,7 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
 
 
 def read_tail(directory: Path) -> tuple[int, int, int]:
-    """Return the tail position, the number of items claimed and the oldest live generation.
+    """Return the tail position, the lifetime number of items put and the oldest live generation.
 
     Raises:
         ValueError: The tail record is corrupt.
@@ -117,14 +117,14 @@ def read_tail(directory: Path) -> tuple[int, int, int]:
 
 
 def ring_entry(control: Control, generation: int, code: int) -> dict[str, Any] | None:
-    """Return the entry of a segment in the segment ring, or None unless its state is `code`."""
+    """Return the control file's entry for a segment, or None unless its state is `code`."""
     place = control.values["ring_offset"] + generation % layout.RING * layout.RING_ENTRY.size
     entry = layout.RING_ENTRY.unpack(control.raw, place)
     return entry if entry["state"] & 0xFF == code and entry["generation"] == generation else None
 
 
 def is_kept(control: Control | None, generation: int) -> bool:
-    """Return whether a segment is known to be settled and is kept only for reuse."""
+    """Return whether the control file lists a segment as a finished file that awaits reuse."""
     return control is not None and ring_entry(control, generation, layout.RING_KEPT) is not None
 
 
@@ -178,7 +178,11 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
 
 
 def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
-    """Check the positions that have no checksum. `values` must have been read before `tail`."""
+    """Return which position in `values` is beyond the end of the queue, or "" if none is.
+
+    These positions have no checksum, so this is how their corruption is detected. `values` must
+    have been read before `tail`.
+    """
     if values["durable_position"] > tail["position"]:
         return "its durable watermark is beyond its tail"
     if values["oldest_generation"] > layout.position_parts(tail["position"])[0] + 1:

@@ -35,7 +35,7 @@ def read_delays(source: Source, control: Control, consumer_attached: bool, now: 
         start = max(acks.window_position, values["read_position"])
         delayed = values["delayed_items"]
         first = values["active_held_position"] or acks.window_position
-        if first < start:  # The due time in a mark is rounded up, so it can be in the future.
+        if first < start:  # A retry's due time is stored rounded up, so it can be in the future.
             since = min(now, _first_ready(source, control, first, start))
     end = min(tail, max(values["delayed_end"], acks.window_position))
     if start < end:
@@ -55,7 +55,7 @@ def read_delays(source: Source, control: Control, consumer_attached: bool, now: 
 def _ranges(
     source: Source, control: Control, start: int, end: int
 ) -> Iterator[tuple[SegmentFile, int, int]]:
-    """Yield each segment between two positions, with the first and last offset to read."""
+    """Yield each segment between two positions, with the start and end offset to read in it."""
     first, offset = layout.position_parts(start)
     last, limit = layout.position_parts(end)
     for generation in list_segments(source.directory):
@@ -72,7 +72,10 @@ def _ranges(
 
 
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
-    """Return the due time or the time of the put of the first unsettled item in a range, or 0."""
+    """Return when the first unsettled item between two positions became ready, or 0 if none.
+
+    The result is the due time of the item if it has one, and otherwise the time of its put.
+    """
     for segment, offset, limit in _ranges(source, control, start, end):
         for frame, at in segment.headers(offset, limit):
             gap = layout.CODE_OF_BYTE[frame["state"] & 0xFF] == layout.GAP

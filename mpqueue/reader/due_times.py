@@ -45,7 +45,8 @@ def due_times(
         sizes = words[at + 2].astype(numpy.int64)
         body = at * 8 + layout.FRAME_HEADER + (sizes >> 32 & 0xFFFF)
         ends = numpy.maximum.accumulate((body + (sizes & 0xFFFFFFFF) + 31) & ~31)
-        # Padding can cover discarded frames, and the last extension can be in the next chunk.
+        # Stop at a header whose metadata continues in the next chunk, or that is inside an earlier
+        # frame. The latter happens where a filler frame covers discarded frames.
         usable = numpy.logical_and.accumulate(body <= len(data))
         usable[1:] &= at[1:] * 8 >= ends[:-1]
         if not usable.any():
@@ -75,7 +76,10 @@ def _rotate(values: Array, bits: int) -> Array:
 
 
 def _payloads(states: Array, code: int) -> Array:
-    """Return the payload of each valid mark with the given code, and 0 for other states."""
+    """Return the data bits of each frame state word that is a valid mark of the type `code`.
+
+    The result is 0 for all other state words. See `_model.mark` for the encoding.
+    """
     parity = states >> 8
     for shift in (32, 16, 8, 4):
         parity ^= parity >> shift
@@ -100,7 +104,10 @@ def _is_unsettled(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array
 
 
 def _due(words: Array, at: Array) -> Array:
-    """Return the due time of each frame, from its mark or else from its extension."""
+    """Return the due time of each frame whose header starts at an index in `at`, or 0 for none.
+
+    A retry time in the frame's state word takes precedence over the due time in its metadata.
+    """
     units = _payloads(words[at], layout.MARK_HELD) >> mark.ATTEMPTS_BITS
     due: Array = (units << layout.MARK_DUE_SHIFT) * (units > 1)
     sizes = words[at + 2]

@@ -32,9 +32,9 @@ class Frame(NamedTuple):
     - CLAIMED: a frame that a live producer is still writing.
     - CORRUPT: a frame with a valid header whose body fails its checksum.
     - LOST: items whose frames cannot be found.
-    - LOST_HELD: held items whose marks cannot be found. Their sequence numbers are unknown, so
-      `seq` is -1.
-    - TORN: corrupt or missing items above the durable watermark, and the rest of their batch.
+    - LOST_HELD: unsettled items below the ack window whose frames cannot be found. Their sequence
+      numbers are unknown, so `seq` is -1.
+    - TORN: corrupt or missing items not known to be flushed, and the rest of their batch.
     - SKIPPED: items that the scan did not check, because of `Scan.skip_below`. If they are held
       items, `seq` is -1.
     """
@@ -66,10 +66,12 @@ class Frame(NamedTuple):
         return acks.unsettled(self.seq, self.span)
 
     def still_unsettled(self, before: Acks, after: Acks) -> int:
-        """Return the number of unreadable items that a running consumer has not settled since.
+        """Return how many of this frame's unreadable items are still unsettled in `after`.
 
-        The consumer may have reclaimed the frame, so its mark cannot be read again. Instead, assume
-        that every held item that was settled since `before` was one of the unreadable items.
+        `before` and `after` are the ack states before and after the scan. An item below the ack
+        window stores its state in its own frame, which the consumer may have deleted since. Assume
+        therefore that every such item that was settled in the meantime was one of the unreadable
+        items.
         """
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
             return max(0, self.unsettled(before) - (after.settled_marks - before.settled_marks))
@@ -77,7 +79,10 @@ class Frame(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The queue state that a scan reads. `control` is None if that file is not current."""
+    """The queue state that a scan reads.
+
+    `control` is None if the control file is missing, invalid or left over from an earlier boot.
+    """
 
     directory: Path
     meta: Meta

@@ -228,7 +228,11 @@ class Inspection:
             yield from self._moved_items(self.source.control, from_seq or 0, seen)
 
     def _moved_items(self, before: Control, from_seq: int, seen: array[int]) -> Iterator[Record]:
-        """Yield the items that the consumer moved to the tail before they could be read."""
+        """Yield the items that a running consumer moved to the end of the queue during the scan.
+
+        `before` is the snapshot that the scan used. `seen` has the hashes of the IDs that were
+        already yielded, and those items are left out.
+        """
         known: set[int] = set()
         for _ in range(_MOVE_PASSES):
             with Inspection(self.path) as later:
@@ -298,7 +302,11 @@ class Inspection:
         self.unreadable = self._still_unsettled(unreadable)
 
     def _with_metadata(self, plain: Record, frame: Frame) -> Record:
-        """Apply the frame's mark and its extension, which is still at the start of `plain.body`."""
+        """Return a copy of `plain` with its original ID, due time, attempts and headers.
+
+        They come from the frame's state word and from its metadata bytes, which are at the start of
+        `plain.body`. The copy's body excludes those bytes.
+        """
         entries = extension.unpack(plain.body[: frame.ext_length])
         origin = entries.get(layout.EXT_ORIGIN, b"")
         found = mark.decode(frame.state)

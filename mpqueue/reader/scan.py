@@ -2,7 +2,8 @@
 
 A roll record is written when producers start using a segment. It stores the segment's first
 sequence number and the end of the previous segment. The durable watermark is the position up to
-which data is known to be flushed.
+which data is known to be flushed. The window start is the first item in the consumer's bitmap of
+acks, and a held item is an unsettled item before it. Padding is a filler frame without an item.
 
 Invariants:
 
@@ -139,7 +140,10 @@ class Scan:
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
 
     def _detached_frames(self) -> Iterator[Frame]:
-        """Scan the segments before that of the window start, which may contain held items."""
+        """Yield the frames of the old segments that are kept because they have unsettled items.
+
+        These segments precede the one in which the ack window starts.
+        """
         source = self._source
         for generation in self._detached:
             if segment := open_segment(source.directory, generation, source.meta):
@@ -150,7 +154,10 @@ class Scan:
                     self.segments.append(segment)
 
     def _frames(self) -> Iterator[Frame]:
-        """Scan with a current control file. The caller reports items missing at the end."""
+        """Yield the frames, and placeholders for missing items, using a valid control file.
+
+        The caller reports the items that are missing after the last frame.
+        """
         expected = -1
         last_seq = -1
         end = 0
@@ -174,7 +181,8 @@ class Scan:
                 own = generation == window_generation and roll is not None
                 if expected < 0 and generation >= window_generation and not own:
                     expected, end = self._window_start()
-                # Trust a roll record only if a frame or the tail shows that the segment was used.
+                # Trust the segment's roll record only if a frame or the queue's tail position shows
+                # that producers used the segment.
                 if roll is not None and (first is not None or self._tail is not None):
                     epoch = roll.epoch
                     if 0 <= expected < roll.previous_seq and end < roll.previous_end:
@@ -265,11 +273,17 @@ class Scan:
         self._nothing_left = not found_frame and not any_file
 
     def _window_start(self) -> tuple[int, int]:
-        """Return the window start and its position, from which missing items count as lost."""
+        """Return the sequence number and position at which the ack window starts.
+
+        Items that are missing from there on count as lost.
+        """
         return self._source.acks.window_start, self._source.acks.window_position
 
     def _window_start_without_control(self) -> tuple[int, int]:
-        """Return the window start and its position, or the oldest segment's start if unknown."""
+        """Return the sequence number and position at which the ack window starts.
+
+        If no file records them, return those of the start of the oldest segment.
+        """
         source = self._source
         if source.acks.window_position or source.cursor is not None or not self.generations:
             return self._window_start()
@@ -343,10 +357,11 @@ class Scan:
 
 
 def start_after_detached(source: Source) -> tuple[int, int] | None:
-    """Return the window start and its position for a queue without a cursor.
+    """Infer the sequence number and position of the start of the ack window from the segments.
 
-    The ack window had passed every detached segment, so it starts after the last one. Return None
-    if no segment is detached.
+    This is for a queue whose cursor file is lost. A segment is flagged as detached if the window
+    moved past it while it had unsettled items, so the window starts after the last such segment.
+    Return None if there is none.
     """
     following, seq = 0, 0
     for generation in reversed(list_segments(source.directory)):
@@ -363,7 +378,11 @@ def start_after_detached(source: Source) -> tuple[int, int] | None:
 
 
 def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
-    """Return `source` updated with the durable watermarks recorded in the segments."""
+    """Return `source` updated with the flush progress that the segment headers record.
+
+    This sets the highest position known to be flushed, and may raise the number of items that the
+    queue is known to have accepted.
+    """
     best, accepted = 0, source.loss_bounds.accepted
     for generation in generations:
         segment = open_segment(source.directory, generation, source.meta)

@@ -29,7 +29,10 @@ QUEUE_FILE_NAME = re.compile(
 
 
 class Roll(NamedTuple):
-    """The record that is written to a segment when producers start using it."""
+    """The header record that is written to a segment when producers start using it.
+
+    It stores the segment's first sequence number and where the previous segment ended.
+    """
 
     base_seq: int
     epoch: int
@@ -50,7 +53,7 @@ class Watermark(NamedTuple):
 
 
 def allocated_bytes(file: os.stat_result) -> int:
-    """Return the size of a segment file without its holes."""
+    """Return the size of a segment file, excluding the ranges whose disk blocks were freed."""
     return min(file.st_size, file.st_blocks * 512)
 
 
@@ -111,7 +114,7 @@ class SegmentFile:
     def headers(self, offset: int, limit: int) -> Iterator[tuple[dict[str, Any], int]]:
         """Yield the header and offset of consecutive frames, up to the first corrupt header.
 
-        Padding is skipped. Use `SegmentScan` to continue after corruption.
+        Filler frames and freed ranges are skipped. Use `SegmentScan` to continue after corruption.
         """
         while offset < limit:
             raw = self.read(offset, layout.FRAME_HEADER)
@@ -222,7 +225,7 @@ def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | 
 
 
 def read_rolls(directory: Path) -> Iterator[Roll]:
-    """Yield the valid roll records of a queue's segments, oldest first."""
+    """Yield the `Roll` header record of each segment that has a valid one, oldest first."""
     meta, _ = read_meta(directory)
     for generation in list_segments(directory):
         if segment := open_segment(directory, generation, meta):

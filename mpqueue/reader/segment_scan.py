@@ -68,7 +68,7 @@ class SegmentScan:
         # The sequence number of the first frame that shows that producers used this segment, or -1.
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
-        self.padded = False  # Whether valid padding starts at `tail`.
+        self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.
 
     def _unflushed_from(self) -> int:
         """Return the offset from which bodies may be unflushed and must always be verified."""
@@ -110,8 +110,8 @@ class SegmentScan:
         window_at = self._window_at or limit
         while offset + 48 <= limit:
             if offset >= window_at:
-                # A frame or padding always starts at the window start, so go back if the scan has
-                # skipped that offset.
+                # A frame always starts at the offset where the ack window starts, so go back if the
+                # scan has skipped that offset.
                 if offset > window_at:
                     yield from self._missing(self._source.acks.window_start, hole, window_at)
                     offset = hole = window_at
@@ -142,7 +142,7 @@ class SegmentScan:
             if not good or not likely:
                 found = self._resync(offset, limit)
                 pads, until = self._pads_before(offset + layout.FRAME_ALIGN, found)
-                if pads:  # Resume at the padding that precedes the next valid frame.
+                if pads:  # Resume at the filler frames that precede the next valid frame.
                     yield from self._missing(until, hole, pads)
                     hole = pads
                 offset = pads or found or window_at
@@ -191,7 +191,11 @@ class SegmentScan:
             self.end = hole = offset
 
     def _skip(self, offset: int) -> Frame | None:
-        """Pass over the frames from `offset` that need not be checked, and return a placeholder."""
+        """Skip the frames from `offset` whose sequence numbers are below `skip_below`.
+
+        Advance the state of the scan and return one SKIPPED placeholder for them. Return None if no
+        frame can be skipped safely.
+        """
         segment = self._segment
         if segment.roll is None or (self._batch and self._batch[0].kind != ITEM):
             return None
@@ -217,7 +221,10 @@ class SegmentScan:
         return Frame(SKIPPED, first, span, segment.generation, offset, extent, epoch=self.epoch)
 
     def _recorded_end(self) -> tuple[int, int]:
-        """Return the offset and sequence number after the last frame, or (0, 0) if unknown."""
+        """Return the offset and sequence number after this segment's last frame, without a scan.
+
+        They come from the control file or the next segment's header. Either is 0 if it is unknown.
+        """
         source, generation = self._source, self._segment.generation
         if source.control is not None:
             end, until = source.control.tail["position"], source.control.tail["next_seq"]
@@ -234,9 +241,11 @@ class SegmentScan:
         return (offset, until) if end_generation == generation else (0, 0)
 
     def _follow_lengths(self, offset: int, seq: int, limit: int) -> tuple[int, int]:
-        """Return the offset and sequence number of the furthest frame that a skip can reach.
+        """Step from frame to frame, and return the offset and sequence number of the last one.
 
-        No checksum is verified. A length is trusted only if it leads to the next sequence number.
+        The steps end at `limit`, at the sequence number `skip_below`, or at a frame that needs a
+        full check. No checksum is verified. A frame's length is trusted only if it leads to the
+        next sequence number.
         """
         reached = offset, seq
         unpack, ready, pad = _LINK.unpack_from, layout.READY, layout.FLAG_PAD
@@ -261,7 +270,11 @@ class SegmentScan:
         return reached
 
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
-        """Return the kind of a frame after a reboot, and update `first_valid_seq`."""
+        """Return `kind`, changed to TORN or GAP if a power failure explains a corrupt frame.
+
+        Also set `first_valid_seq` if this is the first frame to show that producers used the
+        segment.
+        """
         torn = self._source.torn(layout.position(self._segment.generation, offset))
         shows_use = kind == ITEM or code == layout.GAP
         shows_use |= (
@@ -274,7 +287,10 @@ class SegmentScan:
         return kind
 
     def _missing(self, until: int, hole: int, end: int) -> Iterator[Frame]:
-        """Report the items before `until` as missing between the offsets `hole` and `end`."""
+        """Yield a placeholder for any unseen items below `until`, and advance the scan past them.
+
+        The items were stored in the unreadable bytes between the offsets `hole` and `end`.
+        """
         expected, roll = self.expected, self._segment.roll
         if expected < 0:
             expected = roll.base_seq if roll is not None else until
@@ -331,7 +347,7 @@ class SegmentScan:
         return xxh64(body, seed & layout.MASK64) == body_hash
 
     def _resolve_batch(self, batch: list[Frame]) -> list[Frame]:
-        """Reclassify the frames of a batch so that the batch is atomic.
+        """Return the frames of one atomic put, reclassified so that all or none count as items.
 
         The first frame is published last, so it normally determines the state of the batch. After a
         reboot, any frame of an unflushed batch may be missing, so all of them are checked.
@@ -347,7 +363,7 @@ class SegmentScan:
         return batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
-        """Discard the items of a batch that a power failure left incomplete.
+        """Return `batch`, with its items changed to TORN or GAP if a power failure broke it.
 
         A settled item shows that the batch was once complete, so the items after it are kept.
         """
@@ -392,15 +408,19 @@ class SegmentScan:
     def _find_inner_frame(self, offset: int, extent: int) -> int:
         """Return the offset of a valid frame within the `extent` bytes at `offset`, or 0.
 
-        Above the durable watermark, the frame at `offset` may be an abandoned claim whose wrong
-        length hides later frames.
+        In data that may not have been flushed, the frame at `offset` may belong to an unfinished
+        put and have a wrong length, which hides later frames. Flushed data is not searched.
         """
         if layout.position(self._segment.generation, offset) < self._source.durable_position():
             return 0
         return self._resync(offset, offset + extent)
 
     def _resync(self, offset: int, limit: int) -> int:
-        """Search after `offset` for an item, a gap or a live claim. Return its offset, or 0."""
+        """Return the offset of the next valid frame after `offset` and before `limit`, or 0.
+
+        The frame must be an intact item, an abandoned put (a gap) or a put that a live producer is
+        still writing.
+        """
         offset += layout.FRAME_ALIGN
         while offset + layout.FRAME_HEADER <= limit:
             stop = min(offset + _SCAN_BYTES, limit)
@@ -413,7 +433,11 @@ class SegmentScan:
         return 0
 
     def _pads_before(self, start: int, end: int) -> tuple[int, int]:
-        """Return the offset and seq of a series of padding frames that ends at `end`, or (0, 0)."""
+        """Find consecutive filler frames that begin at or after `start` and end exactly at `end`.
+
+        A filler frame has FLAG_PAD and contains no item. Return the offset and sequence number of
+        the first one, or (0, 0) if there is no such series.
+        """
         if start >= end:
             return 0, 0
         for place in self._candidates(self._segment.read(start, end - start), end - start):
@@ -428,7 +452,10 @@ class SegmentScan:
         return 0, 0
 
     def _pad_at(self, offset: int, min_seq: int) -> tuple[int, int]:
-        """Return the size and sequence number of valid padding at `offset`, or (0, 0)."""
+        """Return the size and sequence number of the filler frame (FLAG_PAD) at `offset`.
+
+        Return (0, 0) if there is no valid one, or if its sequence number is below `min_seq`.
+        """
         values = self._header_at(offset)
         if values is None or not values[4] & layout.FLAG_PAD or values[1] < min_seq:
             return 0, 0

@@ -129,7 +129,11 @@ def read_stats(view: Inspection) -> stats.Stats | None:
 
 
 def read_floor(view: Inspection) -> int:
-    """Return `Stats.floor`, the lowest unsettled sequence number, by scanning for held items."""
+    """Return `Stats.floor`, the lowest unsettled sequence number.
+
+    This scans the frames below the ack window, and returns the start of the window if all of them
+    are settled.
+    """
     start = view.acks.window_start
     below = takewhile(lambda frame: 0 <= frame.seq < start, view.scan())
     held = (frame.seq for frame in below if not view.acks.settled(frame.seq, frame.state))
@@ -152,7 +156,7 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
 
 
 def _allocated(control: Control) -> int:
-    """Return the unused bytes in the last segment and the prepared one."""
+    """Return the unused bytes in the segment being written and in the preallocated next one."""
     tail, offset = layout.position_parts(control.tail["position"])
     used = {tail: offset, tail + 1: layout.SEGMENT_FIRST}
     return sum(
@@ -168,7 +172,7 @@ def _free_in_segments(control: Control, average: int) -> int:
     oldest = values["oldest_generation"]
     unused: int = values["max_segments"] - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
-        return 0  # The tail is in a segment that is reserved for copies of items.
+        return 0  # The tail is in the spare segment, which only moved items may use.
     free = 0
     if offset >= layout.SEGMENT_FIRST:
         for _, size in _ring(control, range(tail, tail + 1), layout.RING_PREPARED):
@@ -240,7 +244,11 @@ def read_segments(view: Inspection) -> list[SegmentState]:
 
 
 def _member_stats(view: Inspection, control: Control) -> dict[str, Any]:
-    """Return counters summed over current and past members, and the PIDs that `Stats` reports."""
+    """Return the statistics that describe the handles of the queue.
+
+    These are counters summed over current and past handles, the number of handles, whether a
+    consumer is attached, and the PIDs of the consumer and of a producer that blocks it.
+    """
     entries = list(member_entries(control))
     before = [
         layout.MEMBER.unpack(control.raw, layout.CONTROL.offset(name))
@@ -296,7 +304,10 @@ Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes
 
 
 def _files(control: Control) -> tuple[Files, Files]:
-    """Return the segments in the ring, including the preallocated one, and those kept for reuse."""
+    """Return the segments in use, and the finished ones that are kept for reuse.
+
+    The first list includes the preallocated next segment, but not those that `_detached` yields.
+    """
     oldest = int(control.values["oldest_generation"])
     live = range(oldest, layout.position_parts(control.tail["position"])[0] + 2)[: layout.RING]
     freed = range(max(0, oldest - _KEPT_MAX), oldest)
@@ -314,7 +325,7 @@ def _ring(control: Control, generations: range, code: int) -> Iterator[tuple[int
 
 
 def _detached(path: Path, control: Control) -> Iterator[tuple[int, int]]:
-    """Yield the generation and size of each detached segment."""
+    """Yield the generation and size of each old segment that remains for its unsettled items."""
     if not control.values["held_segments"]:
         return
     for generation, name in list_segments(path).items():

@@ -145,7 +145,11 @@ def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
 
 
 def _sampled(scan: Scan, acks: Acks) -> Iterator[Frame]:
-    """Yield a sample of the oldest frames below the window start, and another from there on."""
+    """Yield the frames of `scan`, but make it skip all except the oldest ones.
+
+    The frames below the ack window and the remaining frames each have a budget of _SAMPLE_BYTES.
+    The frames beyond a budget are replaced by SKIPPED placeholders.
+    """
     if acks.held_items == 0:
         scan.skip_below(acks.window_start)
     remaining = {acks.window_start: _SAMPLE_BYTES, layout.SEQ_MAX: _SAMPLE_BYTES}
@@ -391,7 +395,11 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
 
 
 def _is_settled(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether a finding concerns a segment below the window start that is not `needed`."""
+    """Return whether a finding can be omitted because its segment has no unsettled items.
+
+    The segment must be below the ack window of `later` and must not be in `needed`, the generations
+    in which the scan found unsettled items.
+    """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:
         return False

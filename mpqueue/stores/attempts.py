@@ -22,7 +22,10 @@ _UNCONFIRMED = 1 << 31  # A flag in the stored count.
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:
-    """Return the stored attempts by seq, and the seqs whose latest attempt is unconfirmed."""
+    """Return the stored attempt counts by seq, and the seqs whose latest attempt is unconfirmed.
+
+    An attempt is unconfirmed if it is not known whether the item itself caused it to fail.
+    """
     values = scan(queue.store, ATTEMPTS) if queue._prefix == ITEMS else ()
     words = {seq: int.from_bytes(value, "little") for seq, value in values}
     counts = {seq: word & ~_UNCONFIRMED for seq, word in words.items()}
@@ -52,7 +55,11 @@ def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
 
 
 def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
-    """Return whether an item with `count` failed attempts must let other items go first."""
+    """Return whether an item with `count` failed attempts must let other items go first.
+
+    This applies from the second failure on, unless the last backoff delay is 0 or absent. It never
+    applies in the dead-letter queue.
+    """
     return count >= 2 and queue._prefix == ITEMS and any(queue.backoff[-1:])
 
 
@@ -66,5 +73,9 @@ def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
 
 
 def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
-    """Like `backoff`, for an item that may have failed because of another item in flight."""
+    """Like `backoff`, for an item that may have failed because of another item in flight.
+
+    From attempt SEPARATE_FROM on, the delay is randomly shortened by up to half, so that items that
+    failed together are retried at different times.
+    """
     return backoff(queue, attempts) * (random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 1)

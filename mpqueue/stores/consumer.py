@@ -115,7 +115,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return self._returned.pop_in_pass(self._advance, seqs)
 
     def _advance(self, end: int) -> int | None:
-        """Move the cursor past the next ready seq below `end`, and return it. The lock is held."""
+        """Return the next unread seq below `end` that is not delayed, or None.
+
+        The read position moves past that seq. The caller holds the lock.
+        """
         while (seq := self._cursor) < min(self.queue._written, end):
             self._cursor += 1
             if seq not in self.queue._delays:
@@ -126,7 +129,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """Mark the next ready item as in flight and return it, or return None.
 
         If `deliver` is false, no attempt is counted and the caller must make the item ready again.
-        `seqs` is the remainder of a single pass over the queue.
+        `seqs`, if given, is the range that a single pass over the queue has yet to visit.
         """
         with self._reserve_lock:
             while True:
@@ -151,9 +154,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _read(
         self, seq: int, delivery: Delivery, deliver: bool, *, inherited: bool
     ) -> StoreItem[T] | None:
-        """Read a reserved item. Return None if it is missing or cannot be delivered.
+        """Load a reserved item from the store, and count its delivery if `deliver` is true.
 
-        `inherited` is true if this consumer has not read the item before.
+        Return None if the item is missing or must not be delivered now. The item is then no longer
+        in flight: it was skipped, dead-lettered, delayed or made ready again. `inherited` is true
+        if this consumer has not read the item before.
         """
         queue = self.queue
         value = queue.store.get(key_of(queue._prefix, seq))
@@ -194,7 +199,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             warn("item %d cannot become a dead letter yet: %s", item.seq, error)
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
-        """Return whether an item with an unconfirmed attempt must wait, and if so, unreserve it."""
+        """Decide whether to defer an item whose last attempt may have crashed the consumer.
+
+        If the item must be retried alone or after other items, return it to the queue, possibly
+        with a delay, and return True. `count` is its number of attempts so far.
+        """
         queue = self.queue
         with self._lock:
             # Reorder only if attempts are unlimited. Otherwise, an item that keeps crashing the
@@ -228,7 +237,11 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         return item
 
     def _deliver(self, items: list[StoreItem[T]]) -> None:
-        """Store the attempts of reserved items in one commit, so that they count after a crash."""
+        """Store the attempts of reserved items in one commit, and then start their leases.
+
+        The stored attempts still count after a crash. If the commit fails for a reason other than
+        lack of space, the attempts are undone and the items become ready again.
+        """
         queue = self.queue
         with self._reserve_lock:
             try:
@@ -252,7 +265,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._lease(item.seq, delivery, queue.lease_timeout)
 
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
-        """Decide which attempts are confirmed, and return the writes for them. The lock is held."""
+        """Return the store operations that record the attempts of items about to be delivered.
+
+        An item's last attempt is recorded as confirmed if no other item is in flight, because a
+        crash can then be attributed to that item. This is revoked when another item is delivered
+        alongside it. The caller holds the lock.
+        """
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._alone)
         if joined is not None and not joined.committing and self._alone not in seqs:
@@ -263,8 +281,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             extra = -1 if queue.max_attempts is None else item.attempts - queue.max_attempts
             if 0 <= extra < isolation.EXTRA_ATTEMPTS and len(self._in_flight) == 1:
                 self._alone = item.seq
-            # The final attempt of a suspect is always confirmed, so that a slow item cannot crash
-            # the process forever.
+            # After EXTRA_ATTEMPTS beyond max_attempts, attribute a crash to the item even if others
+            # are in flight. A slow item could otherwise crash the process forever.
             confirmed = self._alone == item.seq or extra >= isolation.EXTRA_ATTEMPTS
             self._set_confirmed(item.seq, confirmed)
         self._unstored.difference_update(seqs)
@@ -289,7 +307,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return max(0.0, delays.next_due() - time.monotonic()) if delays else None
 
     def _skip_gap(self, seq: int) -> None:
-        """Advance the cursor past sequence numbers of failed puts and previously acked items."""
+        """Drop the reservation of a `seq` that is not in the store, and skip to the next item.
+
+        Failed puts and previously acked items leave such unused sequence numbers.
+        """
         queue = self.queue
         with self._lock:
             del self._in_flight[seq]
@@ -299,7 +320,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._cursor = max(self._cursor, min(written, following))
 
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
-        """Count a delivery in memory."""
+        """Count a delivery in memory, and return the item.
+
+        This also clears the delivery rank and the due time that an earlier failure gave the item.
+        """
         queue = self.queue
         with self._lock:
             self._check()

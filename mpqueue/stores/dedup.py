@@ -91,7 +91,7 @@ class DedupWindow:
         return [(key_of(KEYS, seq), name), *self._trim()]
 
     def written(self, names: Iterable[bytes], accepted: bool) -> None:
-        """Record the end of a commit. If it wrote nothing, remove its keys from the index."""
+        """Record that the commit of these key hashes has ended. Unless `accepted`, forget them."""
         for name in names:
             self._pending.pop(name, None)
             if not accepted:

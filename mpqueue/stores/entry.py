@@ -34,7 +34,7 @@ FLUSHED = META + b"\2"
 """Each flush changes this key, because a store may skip the sync for an empty commit."""
 
 DEDUP_MASK = META + b"\3"
-"""The store key for the masked dedup secret of an encrypted queue. See `codecs.keys`."""
+"""The store key for the masked secret that protects deduplication keys. See `codecs.keys`."""
 
 CODEC = META + b"\4"
 """The store key for the name of the queue's codec."""
@@ -150,7 +150,11 @@ def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
 
 
 def begin_epoch(store: Store) -> tuple[str, int, bool]:
-    """Start a new epoch in the store. Return the UUID, the epoch and the sealed flag."""
+    """Store a higher epoch number, which keeps item IDs unique when a queue is reopened.
+
+    An empty store is initialized as a new queue. Return the queue's UUID, the new epoch and whether
+    the queue is sealed. Raise FormatError if the store contains other data.
+    """
     value = store.get(META)
     identity, before, sealed = uuid.uuid4().bytes, 0, 0
     if value is not None:

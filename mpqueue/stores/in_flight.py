@@ -45,7 +45,9 @@ class InFlight(Generic[T]):
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)
-        self._alone = 0  # The item whose last attempt is confirmed because it was alone in flight.
+        # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
+        # attributed to that item.
+        self._alone = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
@@ -66,9 +68,10 @@ class InFlight(Generic[T]):
         return self._state_lock
 
     def _check(self) -> None:
-        """Raise if closed, then process dropped items, elapsed delays and expired leases.
+        """Raise Closed if the consumer is unusable, and otherwise bring its state up to date.
 
-        The caller holds the lock.
+        This schedules the redelivery of items that the application abandoned, whose delay has ended
+        or whose lease has expired. The caller holds the lock.
         """
         if self.closed:
             raise Closed(f"{self.queue.path}: this consumer was closed")
@@ -117,14 +120,20 @@ class InFlight(Generic[T]):
         self.queue._items.notify_all()
 
     def _make_ready(self, due: Iterable[int]) -> None:
-        """Schedule the due items that the cursor has passed. The caller holds the lock."""
+        """Make items ready whose delay has ended. The caller holds the lock.
+
+        Items at or after the read position are left alone, because the consumer will reach them.
+        """
         for seq in due:
             if seq < self._cursor and seq not in self._in_flight:
                 self._rank_retry(seq)
                 self._returned.add(seq)
 
     def _rank_retry(self, seq: int) -> None:
-        """Rank an item whose delay or lease has just ended. The caller holds the lock."""
+        """Order an item after the other ready items if it has failed repeatedly.
+
+        Call this when the item's delay or lease has just ended. The caller holds the lock.
+        """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
         # An item without attempts left is dead-lettered or isolated as soon as it is next in line.
         if attempts.failed_repeatedly(queue, count) and not attempts.exhausted(queue, count):
@@ -140,13 +149,20 @@ class InFlight(Generic[T]):
         self.queue._items.notify_all()
 
     def _separate(self, seq: int, count: int) -> None:
-        """Delay an item in flight that failed together with others. The caller holds the lock."""
+        """Return an item that may have failed because of another one to the queue, with a delay.
+
+        The delay is the randomized backoff for `count` attempts. It is stored only when the
+        consumer closes. The caller holds the lock.
+        """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
         self._postpone(seq, delay)
 
     def _begin_commit(self, seqs: Iterable[int]) -> None:
-        """Protect items from lease expiry during their commit. The caller holds the lock."""
+        """Protect items from lease expiry and rewind() while their outcome is being committed.
+
+        The caller holds the lock.
+        """
         self._guard.check()
         for seq in seqs:
             self._in_flight[seq].committing = True
@@ -224,8 +240,9 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        If the cause is unknown, an item that had its last attempt while other items were in flight
-        becomes a suspect.
+        The failure is attributed to the item, unless the cause is unknown and the item has no
+        attempts left. In that case, an item that was not alone in flight is later retried alone.
+        After repeated failures, unread items are scheduled first.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):
@@ -234,12 +251,18 @@ class InFlight(Generic[T]):
             self._let_others_go_first()
 
     def _let_others_go_first(self) -> None:
-        """Put unread items before the next repeated failure. The caller holds the lock."""
+        """Schedule up to OTHERS_PER_FAILURE unread items before those that failed repeatedly.
+
+        The caller holds the lock.
+        """
         end = min(self._cursor + OTHERS_PER_FAILURE, self.queue._written)
         self._returned.let_others_go_first(end)
 
     def _set_confirmed(self, seq: int, confirmed: bool) -> None:
-        """Mark an item's latest attempt as confirmed or unconfirmed. The caller holds the lock."""
+        """Record whether a failure of an item's latest attempt is attributed to the item itself.
+
+        The change is made in memory and is stored later. The caller holds the lock.
+        """
         if confirmed:
             self.queue._unconfirmed.discard(seq)
         else:

@@ -1,10 +1,14 @@
 """Retry an item alone before dead-lettering it for a consumer crash.
 
+A suspect is an item that used its last attempt when the consumer crashed with several items in
+flight, so that it may not have caused the crash.
+
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock.
 
 I1  A suspect holds back other items for at most LIMIT_S.
-I2  No item that was in flight during a crash joins a suspect, however long the suspect takes.
+I2  No item that was in flight during a crash is delivered while a suspect is in flight, however
+    long the suspect takes.
 """
 
 from __future__ import annotations
@@ -13,12 +17,12 @@ import time
 from collections.abc import Collection
 
 LIMIT_S = 10.0
-POSTPONE_S = 0.25  # How long an item is delayed if it must not join the suspect in flight.
+POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
 EXTRA_ATTEMPTS = 3  # The most attempts beyond max_attempts that a suspect gets.
 
 
 class Isolation:
-    """Decides when a suspect, and the items after it, may be delivered.
+    """Decides when an item suspected of a crash, and the items after it, may be delivered.
 
     Args:
         in_flight: A live view of the sequence numbers that are in flight.
@@ -32,12 +36,15 @@ class Isolation:
         self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
 
     def blocks(self) -> bool:
-        """Return whether a suspect prevents all deliveries now."""
+        """Return whether deliveries are paused so that a suspected item can run alone."""
         active = self._waiting or self._suspect in self._in_flight
         return active and bool(self._in_flight) and time.monotonic() < self.until
 
     def resume(self) -> bool:
-        """Return whether the next item may be reserved, and if so, end the wait of a suspect."""
+        """Return whether the next item may be reserved, and store the opposite in `refused`.
+
+        If it may, no suspect is waiting for the items in flight any longer.
+        """
         self.refused = self.blocks()
         if self.refused:
             return False
@@ -53,7 +60,11 @@ class Isolation:
         return self._suspect != seq and self._suspect in self._in_flight
 
     def admit(self, seq: int) -> bool:
-        """Return whether the suspect `seq`, which was just reserved, may be delivered now."""
+        """Return whether the suspect `seq`, which was just reserved, may be delivered now.
+
+        It may if it is alone in flight or has waited for LIMIT_S. While it waits or runs, other
+        deliveries are paused until the time `until`.
+        """
         alone, now = len(self._in_flight) == 1, time.monotonic()
         # Do not restart the time limit while other items stay in flight. One long job would
         # otherwise stop all deliveries once for each suspect.

@@ -298,7 +298,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         moved: Entry | None = None,
         hashes: Sequence[bytes | None] = (),
     ) -> Put:
-        """Put (body, extension) pairs and apply the operations `also` in the same commit.
+        """Put (body, metadata) pairs and apply the operations `also` in the same commit.
 
         `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
         """
@@ -375,7 +375,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         return put
 
     def _note_keys(self, put: Put, hashes: Sequence[bytes | None], fresh: Sequence[int]) -> None:
-        """Record new deduplication keys and find each duplicate's original. The lock is held."""
+        """Add a put's new deduplication keys to the index and to its commit.
+
+        Also set `put.seqs`, in which a duplicate gets the sequence number of its original. `fresh`
+        has the indexes of the items that are not duplicates. The caller holds the lock.
+        """
         keys = self._dedup
         seqs = {at: put.first + number for number, at in enumerate(fresh)}
         own = {hashes[at]: seq for at, seq in seqs.items()}

@@ -277,7 +277,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return max(0, self._depth - in_flight - self._count_delayed())
 
     def _count_delayed(self) -> int:
-        """Make the due items ready, and count the remaining ones. The caller holds the lock."""
+        """Make the due items ready, and return the number still delayed. The lock is held."""
         if (due := self._delays.pop_due()) and (consumer := self._consumer):
             consumer._make_ready(due)
         return len(self._delays)
@@ -339,7 +339,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             raise Poisoned(self._poison_errno, self._poison)
 
     def _take_over(self) -> None:
-        """Continue in a forked child, such as a daemon, once the parent has released the store."""
+        """Reload the queue in a forked child, such as a daemon, so that the child can use it.
+
+        Raise Closed if the parent has not released the store, or if the store cannot be reopened.
+        """
         if not hasattr(self.store, "_database"):
             raise Closed(f"{self.path}: this queue belongs to the parent process")
         with self._role_locks.setdefault(os.getpid(), threading.RLock()):

@@ -54,20 +54,26 @@ class ReadyItems:
                 del self._sorted[index]
 
     def rank_retry(self, seq: int) -> None:
-        """Rank a repeated failure after all other items. Call this before adding the item."""
+        """Order a repeatedly failed item after all others. Call this before adding the item."""
         self._ranks[seq] = self._next_retry_rank
         self._next_retry_rank += 1
 
     def rank_overdue(self, seq: int, due_ns: int) -> None:
-        """Rank a repeated failure that an earlier consumer delayed. Call this before adding it."""
+        """Order a retry that an earlier consumer delayed by its due time, after ordinary items.
+
+        Call this before adding the item.
+        """
         self._ranks[seq] = due_ns
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
-        """Rank an item that crashed the consumer. Call this before adding the item."""
+        """Order an item that crashed the consumer by its attempts, after the overdue retries.
+
+        Call this before adding the item.
+        """
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
 
     def has_rank(self, seq: int) -> bool:
-        """Return whether an item has been ranked since its last delivery."""
+        """Return whether an item was moved back in the delivery order since its last delivery."""
         return seq in self._ranks
 
     def clear_rank(self, seq: int) -> None:
@@ -75,7 +81,7 @@ class ReadyItems:
         self._ranks.pop(seq, None)
 
     def let_others_go_first(self, end: int) -> None:
-        """Deliver the unread items below the seq `end` before the items with a rank."""
+        """Deliver the unread items below the seq `end` before items that failed repeatedly."""
         self._others_end = max(self._others_end, end)
 
     def pop(self, read: Callable[[int], int | None], end: int) -> int | None:
@@ -94,7 +100,7 @@ class ReadyItems:
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
         """Like `pop`, for a single pass over the queue that still has to visit `seqs`.
 
-        Repeated failures go at the end of the pass.
+        Items that have failed repeatedly are delivered at the end of the pass.
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank

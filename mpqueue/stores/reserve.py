@@ -47,7 +47,10 @@ class Reserve:
         return 1 << 62
 
     def prepare_open(self) -> None:
-        """Release the space that opening the database may need. The store must be locked."""
+        """Shrink the reserve file if the disk lacks the space to open the database.
+
+        The store must be locked.
+        """
         with contextlib.suppress(OSError):
             self._size = os.lstat(self._path).st_size
         if (missing := self._to_open + max(0, self._size - self._base) - self.free_bytes()) > 0:
@@ -72,7 +75,10 @@ class Reserve:
         write: Callable[[], None],
         reusable: Callable[[], int],
     ) -> None:
-        """Call `write`, and let it use the reserve unless it adds items.
+        """Call `write`. If the disk is full, shrink the reserve file and try again.
+
+        A commit that adds items must first restore the reserve file's full size and cannot use its
+        space, unless unused pages in the database make up the difference.
 
         Args:
             store: The store, which is read to tell new items from rewritten ones.

@@ -281,7 +281,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         return 1
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
-        """Leave an item in flight until the consumer closes, without counting the delivery."""
+        """Leave a dead letter that is not being redriven in flight until the consumer closes.
+
+        The delivery does not count as an attempt.
+        """
         item._settled = True
 
     def _move(
