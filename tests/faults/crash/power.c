@@ -166,18 +166,6 @@ static void key_of(uint32_t id, struct mpq_item_in *item, uint8_t ext[8])
     item->ext_length = 8;
 }
 
-/* Appends an extension entry that delays the item until `due` on the simulated clock. */
-static void delay_until(uint64_t due, struct mpq_item_in *item, uint8_t ext[24])
-{
-    const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, sizeof due};
-    due += SHADOW_WALL_NS;
-    memcpy(ext + item->ext_length, head, sizeof head);
-    memcpy(ext + item->ext_length + sizeof head, &due, sizeof due);
-    item->ext = ext;
-    item->ext_length += 16;
-    item->delayed = true;
-}
-
 static mpq_status put_items(const struct run *run, struct mpq_queue *queue,
                             const struct mpq_item_in *items, uint32_t count,
                             const struct mpq_call *call, uint64_t seqs[8], uint64_t *ticket,

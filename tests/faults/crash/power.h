@@ -105,6 +105,8 @@ uint64_t corrupt_check_torn(const struct run *run, int state, struct mpq_queue *
 void consumer_begin(struct run *run);
 /* Returns a random delay, or 0 for most items. */
 uint64_t consumer_delay(struct run *run);
+/* Appends an extension entry that delays the item until `due` on the simulated clock. */
+void delay_until(uint64_t due, struct mpq_item_in *item, uint8_t ext[24]);
 /* Runs one of the following operations as the consumer's process, which may be killed. */
 void consumer_perform(struct run *run, void (*operation)(struct run *run));
 void consumer_open(struct run *run);

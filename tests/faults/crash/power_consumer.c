@@ -39,6 +39,17 @@ void consumer_begin(struct run *run)
     run->moving = -1;
 }
 
+void delay_until(uint64_t due, struct mpq_item_in *item, uint8_t ext[24])
+{
+    const uint16_t head[2] = {MPQ_EXT_NOT_BEFORE, sizeof due};
+    due += SHADOW_WALL_NS;
+    memcpy(ext + item->ext_length, head, sizeof head);
+    memcpy(ext + item->ext_length + sizeof head, &due, sizeof due);
+    item->ext = ext;
+    item->ext_length += 16;
+    item->delayed = true;
+}
+
 /* A delay ends midway between two ticks, so the oracle need not know the exact time. */
 uint64_t consumer_delay(struct run *run)
 {
