@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from mpqueue._util import progress
+from mpqueue._util.plural import count
 from mpqueue.cli.support import output, stdin_pipe
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ class _Bar:
         if self._progress is None or activity != self._activity:
             self._progress, self._activity = _new_progress(activity, total), activity
         bar, elapsed = self._progress, time.monotonic() - self._started
-        text = f"{done:,.0f} items, {elapsed:.0f} s" if done else f"{elapsed:.0f} s"
+        text = f"{count(int(done), 'item')}, {elapsed:.0f} s" if done else f"{elapsed:.0f} s"
         bar.update(bar.task_ids[0], completed=done, total=total, text=text)
         # Leave room for the "^C" that the terminal echoes, because a wrapped line is not erased.
         bar.console.width = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3)

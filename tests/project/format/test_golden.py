@@ -95,6 +95,8 @@ def test_the_core_drains_what_the_reader_found(
     found, names = [], []
     due = [item for item in expected["items"] if (item.get("due_at") or 0) < time.time()]
     delayed = len(expected["items"]) - len(due)
+    if case in ("v2/plain", "v2/damaged"):  # Item 4 has failed twice, so its retry goes last.
+        due.sort(key=lambda item: item["seq"] == 4)
     with (
         mpqueue.Queue(path, create=False, raw=True) as queue,
         queue.consumer(on_loss=losses.append) as consumer,

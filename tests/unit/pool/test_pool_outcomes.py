@@ -127,7 +127,8 @@ def test_workers_that_do_not_quit_are_killed(rig: Rig, monkeypatch: pytest.Monke
     monkeypatch.setattr("mpqueue._pool.scheduler.QUIT_SECONDS", 0.01)
     rig.put("thread", "thread")
     summary = rig.run(processes=1, max_tasks_per_worker=1, grace=0.01)
-    assert (summary.done, summary.unclean_exits) == (2, 2)
+    assert summary.done == 2
+    assert summary.unclean_exits >= 2  # The time limit can also be too short for an idle worker.
     assert not any(Path(f"/proc/{run['pid']}").exists() for run in rig.runs())
 
 
