@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import Change, Ledger, Span, position_of
+from mpqueue._model.ledger import Base, Change, Ledger, Span, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import descriptors, sector_record
 
@@ -52,7 +52,7 @@ class State(NamedTuple):
         name: The name of the queue in the sink.
         epoch: The epoch of the last confirmed record.
         seq: The sequence number of the last confirmed record, or 0 if there is none.
-        since: The records up to this sequence number went to another destination.
+        since: An earlier version removed the records up to this sequence number from the ledger.
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
@@ -128,22 +128,29 @@ class StateFile:
     Attributes:
         state: The current state. Changes take effect on disk at the next `save()`.
         ledger: The current ledger. Change its contents only through `apply()`.
+        base: The current base. Change it only through `rebase()`.
+        corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
     """
 
     def __init__(self, queue: Queue[Any]) -> None:
         """Open the file, creating it if necessary."""
-        state = read(queue.path, queue._files_uuid) or State(queue._files_uuid)
+        found = read(queue.path, queue._files_uuid)
+        state = found or State(queue._files_uuid)
         self._directory = Path(queue.path)
         self._paths = os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
         self.ledger = Ledger(position_of(state.offset))
+        self.base = Base()
+        self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
         self.incomplete = not intact
         self.state = state if intact else state._replace(running=0)
         self._saved: State | None = None
         self._pending: list[bytes] = []
+        if self._size != state.size or state.running == _UNSAVED:
+            self.rebase(Base())  # The base may be stale. Without it, more is resent, never less.
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._behind = False  # The disk had no space for a change.
         self._synced = time.monotonic()
@@ -156,8 +163,12 @@ class StateFile:
         for line in os.pread(self._fileno(), size, sector_record.SIZE).splitlines(keepends=True):
             if line != _line(line[17:-1]):
                 break
-            after, until, spans = json.loads(line[17:])
-            self.ledger.apply(Change(after, until, [Span(*span) for span in spans]))
+            entry = json.loads(line[17:])
+            if isinstance(entry, dict):
+                self.base = Base(**entry)
+            else:
+                after, until, spans = entry
+                self.ledger.apply(Change(after, until, [Span(*span) for span in spans]))
             done += len(line)
         return done
 
@@ -171,6 +182,12 @@ class StateFile:
         """Change the ledger. The next `save()` commits the change together with the state."""
         self._pending.append(_entry(change))
         self.ledger.apply(change)
+
+    def rebase(self, base: Base) -> None:
+        """Change the base. The next `save()` commits the change together with the state."""
+        if base != self.base:
+            self._pending.append(_base_entry(base))
+            self.base = base
 
     def save(self, state: State) -> None:
         """Write `state` and the ledger, and sync them if the last sync is SYNC_S seconds old."""
@@ -205,9 +222,9 @@ class StateFile:
             return False
 
     def _rewrite(self) -> None:
-        """Replace the file with one whose journal has a single entry. A failure is ignored."""
+        """Replace the file with one whose journal is a snapshot. A failure is ignored."""
         self.ledger.summarize(MAX_SPANS)
-        journal = _snapshot(self.ledger)
+        journal = _snapshot(self.ledger) + _base_entry(self.base)
         state = self.state._replace(size=len(journal))
         data = sector_record.pack(state._asdict()) + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -264,6 +281,10 @@ def _line(text: bytes) -> bytes:
 def _entry(change: Change) -> bytes:
     spans = b",".join(b"[%d,%d,%d,%d]" % span for span in change.spans)
     return _line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
+
+
+def _base_entry(base: Base) -> bytes:
+    return _line(json.dumps(base._asdict()).encode())
 
 
 def _snapshot(ledger: Ledger) -> bytes:

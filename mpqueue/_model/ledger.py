@@ -13,6 +13,7 @@ Every decision of the forwarder follows from this invariant:
 - An item is acked without being sent only if it is in the ledger and not above the sink offset.
 - A lost record leaves the ledger only through a `Change` that counts it. The sink offset can
   therefore pass a lost record only if the record was resent or counted.
+- A change of destination keeps the ledger. It changes only the `Base`.
 """
 
 from __future__ import annotations
@@ -82,6 +83,20 @@ class Change(NamedTuple):
     """False if `lost` is only an upper bound."""
 
 
+class Base(NamedTuple):
+    """The records up to `position`, which the sink does not store under this queue's UUID.
+
+    The position serves as the sink offset while the sink has no record from this queue.
+    """
+
+    position: Position = 0
+    uuid: str = ""
+    """The UUID under which the original of a restored queue sent the records, or "" if they went
+    to another destination and the operator chose to skip them."""
+    receipt: int = 0
+    """The receipt of the last of these records."""
+
+
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:
     """Return the spans that contain exactly the given ascending offsets."""
     first, last = position_of(offsets[0]), position_of(offsets[-1])
@@ -147,6 +162,11 @@ class Ledger:
     def write_off(self) -> Change:
         """Return the change that counts every record that the sink is still missing as lost."""
         return self._replace_missing(self.confirmed, ())
+
+    def write_off_between(self, after: Position, until: Position) -> Change:
+        """Return the change that counts the records in (after, until] as lost."""
+        missing = self.between(after, until)
+        return Change(after, until, (), _count(missing), all(s.kind == Kind.SENT for s in missing))
 
     def apply(self, change: Change) -> None:
         """Apply a change. `confirmed` drops to the sink offset if no missing record remains."""

@@ -13,7 +13,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import mpqueue
 from mpqueue.cli.support import exit_codes
@@ -89,6 +89,10 @@ class Parser(argparse.ArgumentParser):
             self.error("the command must be preceded by --")
         parsed.command = words[at + 1 :]
         return parsed, rest
+
+    def error(self, message: str) -> NoReturn:
+        """Exit with a usage error. URLs are abbreviated, because they can contain passwords."""
+        super().error(re.sub(r"://.+", "://...", message, flags=re.DOTALL))
 
     def format_help(self) -> str:
         """Return the text for --help."""

@@ -47,7 +47,8 @@ class Command:
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
-        self._queue, self._confirmed = source.uuid, source.confirmed
+        self._queue = source.uuid
+        self._confirmed = source.confirmed if source.receipt >= 0 else None
         self._decrypted_from = source.decrypted_from
 
     def last_offset(self) -> Offset | None:

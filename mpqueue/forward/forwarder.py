@@ -17,7 +17,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import StateFile
@@ -56,8 +56,11 @@ class Forwarder:
         retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
             first connection is raised, and later failures are retried indefinitely.
         wait: Seconds to wait for another consumer to exit.
-        strict: Raise `SinkLost` if the sink has lost records that cannot be resent. A sink at a new
-            address is then also expected to have all previously confirmed records.
+        strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
+        acked: What to do if it is not known whether the sink should have items that are already
+            acked, because the sink is empty and has a new address or name, or because the queue
+            has no record of what was sent. "resend" treats the items as lost by the sink, "skip"
+            sends only queued items, and None raises `SinkRefused`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -79,6 +82,8 @@ class Forwarder:
     lost: int = 0
     """The number of records that the sink lost and that could not be resent. It includes losses
     that a previous forwarder found but could not report because it was killed."""
+    missing: int = 0
+    """An upper bound on the number of acked items that the sink lacked in the last `check()`."""
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
@@ -96,12 +101,15 @@ class Forwarder:
         retry_timeout: float | None = None,
         wait: float | None = None,
         strict: bool = False,
+        acked: Literal["resend", "skip"] | None = None,
         on_warning: Callable[[str], object] | None = None,
     ) -> None:
         if not batch >= 1 or not batch_bytes >= 1:
             raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
             raise ValueError(f"invalid name {name!r}; use up to 64 letters, digits, _ and -")
+        if acked not in (None, "resend", "skip"):
+            raise ValueError(f"invalid value {acked!r} for acked; use 'resend', 'skip' or None")
         if queue._encode is not None and not queue.options.codec.endswith("+aes"):
             raise ValueError(
                 f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
@@ -115,6 +123,7 @@ class Forwarder:
         self._retry_timeout = retry_timeout
         self._wait = wait
         self._strict = strict
+        self._acked = acked
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
         self._records = Records(self._offsets)
@@ -193,7 +202,7 @@ class Forwarder:
     def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
 
-        The consumer role is held during the call.
+        The consumer role is held during the call. The call sets `missing`.
 
         Returns:
             The offset of the sink's last record from this queue, or None if it has none.
@@ -206,12 +215,21 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
                 reconciler = self._reconciler(file)
-            return reconciler.probe()[2]
+            found = reconciler.probe()
+            self.missing = reconciler.count_missing(found)
+            return found.last
 
     def _reconciler(self, file: StateFile) -> Reconciler:
         queue, sink, warn = self._queue, self._sink, self._warn
         return Reconciler(
-            queue, self._offsets, sink, file, name=self._name, strict=self._strict, warn=warn
+            queue,
+            self._offsets,
+            sink,
+            file,
+            name=self._name,
+            strict=self._strict,
+            acked=self._acked,
+            warn=warn,
         )
 
     def _pump(
@@ -244,7 +262,7 @@ class Forwarder:
                 return
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
-                if position_of(self._sink.last_offset()) != reconciler.ledger.sink:
+                if not reconciler.is_current(self._sink.last_offset()):
                     raise SinkUnavailable("the sink's last record is not the one that it confirmed")
                 self._note_success()
 
@@ -319,11 +337,11 @@ class Forwarder:
 
     def _connect(self, reconciler: Reconciler, file: StateFile, lost_before: int) -> None:
         """Connect, and then resend or count every confirmed record that the sink has lost."""
+        resent, unreported = self.resent, file.state.unreported
         reconciler.connect()
         self._reached = True
         if not self._writes_failing:
             self._note_success()
-        resent, unreported = self.resent, file.state.unreported
         try:
             for batch in _batches(reconciler.missing_records(), self._batch, self._batch_bytes):
                 while batch:

@@ -14,7 +14,7 @@ from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_o
 from mpqueue.codecs.registry import decode_body
 from mpqueue.forward.record import Record
 from mpqueue.pipeline import ONCE_ID
-from mpqueue.reader.segment import read_rolls
+from mpqueue.reader.segment import list_segments, read_rolls
 
 
 def oldest_queued(queue: Queue[Any]) -> Position:
@@ -24,6 +24,32 @@ def oldest_queued(queue: Queue[Any]) -> Position:
         for found in view.items():
             return position_of((found.epoch, found.seq))
     return position_of((stats.epoch, stats.next_seq))
+
+
+def next_to_send(queue: Queue[Any], rejected: int) -> Position:
+    """Return the lowest position from which an unsettled or future item can be sent."""
+    stats = queue.stats()
+    with reader.inspect(queue.path) as view:
+        for found in view.items():
+            if found.seq > rejected and layout.EXT_NOT_BEFORE not in found.extension:
+                return position_of((found.epoch, found.seq))
+    return position_of((stats.epoch, stats.next_seq))
+
+
+def newest_settled(queue: Queue[Any]) -> Position:
+    """Return an upper bound on the positions of the settled items, or 0 if there are none."""
+    if len(queue) == queue.stats().next_seq - 1:
+        return 0  # Avoid reading the backlog of a queue that has never been consumed.
+    newest, generations = 0, list_segments(Path(queue.path))
+    for roll in read_rolls(Path(queue.path)):
+        reclaimed = layout.position_parts(roll.previous_end)[0] not in generations
+        if reclaimed and roll.previous_seq > 1:
+            newest = max(newest, position_of((roll.epoch, roll.previous_seq - 1)))
+    with reader.inspect(queue.path) as view:
+        for found in view.items(unacked_only=False):
+            if found.state == "settled":
+                newest = max(newest, position_of((found.epoch, found.seq)))
+    return newest
 
 
 def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterator[Record]:

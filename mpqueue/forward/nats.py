@@ -27,6 +27,7 @@ import contextlib
 import json
 import re
 import threading
+import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, TypeVar
@@ -51,6 +52,7 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
 _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
+_SETTINGS_CHECK_S = 4.0  # This is shorter than the interval of the forwarder's idle check.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
@@ -88,6 +90,7 @@ class NatsSubject:
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned = False
+        self._checked_at = 0.0
         self._stream = ""
         self._subject = ""
         self._uuid = ""
@@ -191,8 +194,16 @@ class NatsSubject:
                     f"no stream matches the subject {self._subject}; pass --create to create one"
                 ) from None
             await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
-        found = await self._stream_info()
-        config = found.config
+        await self._check_settings()
+
+    async def _recheck_settings(self) -> None:
+        if time.monotonic() - self._checked_at >= _SETTINGS_CHECK_S:
+            await self._check_settings()
+
+    async def _check_settings(self) -> None:
+        """Refuse a stream that can discard messages. Its settings can change at any time."""
+        self._checked_at = time.monotonic()
+        config = (await self._stream_info()).config
         has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
         if has_peers and config.num_replicas == 1 and not self._warned:
             self._warned = True
@@ -280,6 +291,7 @@ class NatsSubject:
 
     async def _find_last(self) -> tuple[Offset | None, int]:
         """Return the offset and receipt of the last stored message before any missing one."""
+        await self._recheck_settings()
         last = await self._message(subject=self._subject)
         if last is not None and self._offset(last) == self._confirmed:
             return self._confirmed, last.seq
@@ -373,6 +385,7 @@ class NatsSubject:
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
+        await self._recheck_settings()
         batch = self._within_limits(batch)
         if batch[0].offset < self._resend_until:
             # This is a resend. _find_last() assumes that no gap precedes the subject's first

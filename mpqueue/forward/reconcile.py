@@ -5,6 +5,8 @@ forwarder acts on it:
 
 - On every connection, it reads the sink offset. It refuses the sink if the offset cannot have come
   from this queue and would cause queued items to be skipped.
+- If it cannot tell whether the sink should have items that are already acked, it stops until the
+  operator chooses to resend or to skip them.
 - Before each write, it records the batch and counts the lost records that the batch overtakes.
 - After each write, it records the confirmation. Only then may the items be acked.
 """
@@ -15,12 +17,21 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter, itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpqueue import _native
 from mpqueue._core.forward_state import State, StateFile, name_of
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import Change, Kind, Position, Span, offset_of, position_of, spans_of
+from mpqueue._model.ledger import (
+    Base,
+    Change,
+    Kind,
+    Position,
+    Span,
+    offset_of,
+    position_of,
+    spans_of,
+)
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
@@ -32,7 +43,32 @@ from mpqueue.forward.sink import Sink, SinkLost, SinkRefused
 _LOOKAHEAD = 1 << 16
 """The number of queued items beyond a batch that one sync of the state file permits sending."""
 
+_START_OVER = "Forward with --acked skip under another --name, or to another file for a file sink"
+
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
+
+
+class Probe(NamedTuple):
+    """What a connection has found out about a sink."""
+
+    state: State
+    base: Base
+    last: Offset | None
+    """The offset of the sink's last record under this queue's UUID."""
+    base_stored: Position
+    """The position up to which the sink still has the records of the base."""
+    unrecorded: Position
+    """The position up to which acked items must be resent although the ledger lacks them."""
+
+    @property
+    def position(self) -> Position:
+        """The position after which sending resumes."""
+        return position_of(self.last) or self.base_stored
+
+    @property
+    def overtaken(self) -> tuple[Position, Position]:
+        """The range of lost base records that cannot be resent, because later ones are stored."""
+        return self.base_stored, min(self.base.position, self.position)
 
 
 class Reconciler:
@@ -47,6 +83,7 @@ class Reconciler:
         *,
         name: str | None,
         strict: bool,
+        acked: str | None,
         warn: Callable[[str], object],
     ) -> None:
         self._queue = queue
@@ -55,10 +92,13 @@ class Reconciler:
         self._file = file
         self._name = name
         self._strict = strict
+        self._acked = acked
         self._warn = warn
         self._permitted: Offset = (0, 0)  # The `offered` offset that this run has synced.
         self._exact = True
         self.ledger = file.ledger
+        if file.corrupt:
+            warn(f"{queue.path}: the `forward` file is corrupt, so the ledger is lost")
         if file.incomplete:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
@@ -66,73 +106,120 @@ class Reconciler:
 
     # ---- Connecting
 
-    def probe(self) -> tuple[State, Position, Offset | None]:
+    def probe(self) -> Probe:
         """Open the sink and validate its offset, without changing any state.
 
-        Returns:
-            The state for this sink, the position up to which records went to a different
-            destination and are not expected in this one, and the sink offset.
-
         Raises:
-            SinkRefused: The sink has records that this queue did not send.
+            SinkRefused: The sink has records that this queue did not send, or it is not known
+                whether the sink should have the acked items that it lacks.
         """
-        before = self._file.state
+        state, base = self._destination()
+        base_stored = base.position
+        if base.uuid:
+            epoch, seq = offset_of(base.position)
+            inherited = state._replace(epoch=epoch, seq=seq, receipt=base.receipt)
+            base_stored = min(base_stored, position_of(self._open(base.uuid, inherited)))
+        has_sent = position_of(state.offset) > base.position
+        last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
+        if last is not None:
+            self._validate(last, explained=self._explains(last, state))
+            if not base.uuid and position_of(last) <= base.position:
+                base, base_stored = Base(), 0  # The address now leads to an earlier destination.
+        unrecorded = 0
+        if not self._file.state.sink and self._acked != "skip":
+            settled = history.newest_settled(self._queue)
+            if offset_of(settled)[1] > offset_of(position_of(last))[1]:
+                self._require_choice(
+                    "the queue has acked items that the sink lacks, and no record of whether they "
+                    "were forwarded (this is the first run, or the `forward` file was deleted or "
+                    "is corrupt)"
+                )
+                unrecorded = settled
+        return Probe(state, base, last, base_stored, unrecorded)
+
+    def _destination(self) -> tuple[State, Base]:
+        """Return the state and the base that apply to this address, name and UUID."""
+        before, base, confirmed = self._file.state, self._file.base, self.ledger.confirmed
         name = self._name or before.name or name_of(self._queue.path)
         address = f"{_native.xxh64(self._sink.name.encode()):016x}"
         state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
-        elsewhere = self._sent_elsewhere(before, state)
-        if elsewhere >= self.ledger.confirmed > 0:
-            state = _unconfirmed(state)
-        elif before.origin < state.origin:
+        if not confirmed:
+            return state, Base()
+        if before.origin < state.origin:
+            # A restored backup has a new UUID. Its earlier records are under the original's UUID.
             state = state._replace(receipt=-1)
-        last = self._open(self._queue.uuid, state)
-        if last is not None:
-            self._validate(last, explained=self._explains(last, state))
-        return state, elsewhere, last
+            if confirmed > base.position:
+                uuids = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
+                base = Base(confirmed, next(uuids), before.receipt)
+        if (before.sink, before.name) == (address, name):
+            return state, base
+
+        # Receipts and the decision to skip items are valid only for the previous destination.
+        state = state._replace(receipt=-1)
+        base = base._replace(receipt=-1) if base.uuid else Base()
+        for uuid in filter(None, (self._queue.uuid, base.uuid)):
+            if self._open(uuid, _unconfirmed(state)) is not None:
+                return state, base
+        self._require_choice(
+            f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
+            "no items from this queue, so it is either a new sink or one that has lost them"
+        )
+        if self._acked == "resend":
+            return state, Base()
+        skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
+        epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
+        state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
+        return state, Base(position_of(state.offset))
+
+    def _require_choice(self, problem: str) -> None:
+        if self._acked is None:
+            raise SinkRefused(
+                f"{self._queue.path}: {problem}; nothing was sent or acked. Pass --acked resend to "
+                "send the acked items again and count those that are no longer stored as lost, or "
+                "--acked skip to send only the queued items"
+            )
+
+    def count_missing(self, found: Probe) -> int:
+        """Return an upper bound on the number of acked items that a probed sink lacks."""
+        ranges = found.overtaken, (found.position, position_of(found.state.offset))
+        unrecorded = max(0, offset_of(found.unrecorded)[1] - offset_of(found.position)[1])
+        return unrecorded + sum(self.ledger.write_off_between(*each).lost for each in ranges)
 
     def connect(self) -> None:
         """Open the sink and record its offset. A failure leaves the saved state unchanged."""
-        state, elsewhere, last = self.probe()
+        found = self.probe()
         ledger, file = self.ledger, self._file
-        before, position = file.state, position_of(last)
-        foreign = last is not None and not self._explains(last, state)
-        if foreign or before.origin < state.origin:
-            file.apply(Change(ledger.confirmed, ledger.end))
-        if elsewhere:
-            file.apply(Change(0, elsewhere))
-            state = state._replace(since=offset_of(elsewhere)[1])
-        ledger.confirmed = confirmed = position_of(state.offset)
-        if foreign:
-            # No queued item is affected, but it is not known which earlier items the sink has.
-            unknown = Span(confirmed + 1, position, offset_of(position)[1], Kind.SUMMARY)
-            file.apply(Change(confirmed, position, unknown.clip(confirmed, position)))
-            ledger.confirmed = position
+        state, base, position = found.state, found.base, found.position
+        overtaken = ledger.write_off_between(*found.overtaken)
+        if overtaken.lost and self._strict:
+            raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
+        foreign = found.last is not None and not self._explains(found.last, state)
+        confirmed = position_of(state.offset)
+        if foreign or file.state.origin < state.origin or confirmed < ledger.confirmed:
+            file.apply(Change(confirmed, ledger.end))
+        ledger.confirmed = confirmed
+        # It is not known which of the items up to these positions were sent.
+        for until in (position if foreign else 0, found.unrecorded):
+            if until > ledger.confirmed:
+                after = ledger.confirmed
+                unknown = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
+                file.apply(Change(after, until, unknown.clip(after, until)))
+                ledger.confirmed = until
+        if found.base_stored < base.position:
+            base = Base(found.base_stored, base.uuid, -1) if found.base_stored else Base()
+        file.rebase(base)
         # If the sink has lost the confirmed record, save a receipt of -1 now. Later writes by other
         # clients could make the loss undetectable.
         file.state = state._replace(receipt=-1) if position < ledger.confirmed else state
         self._advance(position, getattr(self._sink, "receipt", 0))
+        if overtaken.lost:
+            self._apply(overtaken)
         file.save(file.state)
         file.sync()
 
-    def _sent_elsewhere(self, before: State, state: State) -> Position:
-        """Return the position up to which the confirmed records belong to another destination."""
-        confirmed = self.ledger.confirmed
-        if not confirmed or before.name != state.name:
-            return confirmed
-        # A restored backup has a new UUID. Its earlier records were sent under the original's UUID.
-        restored = before.origin < state.origin
-        ancestors = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
-        uuid = next(ancestors, self._queue.uuid)
-        # A sink at a new address is treated as a replica if it has records from this queue.
-        new_address = before.sink != state.sink and not self._strict
-        if new_address and self._open(uuid, _unconfirmed(state)) is None:
-            self._warn(
-                f"{self._sink.name}: no records from this queue were found, so this is treated as "
-                f"a new sink; items up to {before.seq} went to the previous sink and are not "
-                "resent without --strict"
-            )
-            return confirmed
-        return min(confirmed, position_of(self._open(uuid, state))) if restored else 0
+    def is_current(self, last: Offset | None) -> bool:
+        """Return whether a sink offset is the one that the ledger expects."""
+        return (position_of(last) or self._file.base.position) == self.ledger.sink
 
     def _open(self, uuid: str, state: State) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset."""
@@ -170,16 +257,14 @@ class Reconciler:
             return
         raise SinkRefused(
             f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is {reason}; "
-            "nothing was sent or acked. Forward under another --name, or to another file if the "
-            "sink is a file"
+            f"nothing was sent or acked. {_START_OVER}"
         )
 
     def _never_sent(self, offset: Offset) -> SinkRefused:
         return SinkRefused(
             f"{self._queue.path}: the sink has a record {offset[0]}:{offset[1]}, but this queue "
             "never sent that item. The queue was replaced by an older copy, or its `forward` file "
-            "was deleted. The items stay queued. Forward under another --name, or to another file "
-            "if the sink is a file"
+            f"was deleted. The items stay queued. {_START_OVER}"
         )
 
     # ---- Sending

@@ -68,6 +68,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="stop instead of continuing if the sink has lost items that cannot be resent",
     )
+    parser.add_argument(
+        "--acked",
+        choices=("resend", "skip"),
+        help="what to do with acked items if the sink is new or the record of sent items is "
+        "missing (default: stop)",
+    )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
         "--once", action="store_true", help="exit when no item is ready, instead of waiting"
@@ -95,14 +101,20 @@ def run(args: argparse.Namespace) -> int:
                 retry_timeout=args.retry_timeout,
                 wait=args.wait,
                 strict=args.strict,
+                acked=args.acked,
                 on_warning=output.report,
             )
         try:
             if args.check:
                 last = forwarder.check()
                 offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
+                if forwarder.missing:
+                    offset = (
+                        f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
+                        "next run resends or counts as lost"
+                    )
                 unverified = getattr(sink, "unverified", ())
-                status = "connected" if unverified else "OK"
+                status = "connected" if unverified or forwarder.missing else "OK"
                 output.report(
                     f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued"
                 )

@@ -367,7 +367,7 @@ def test_rolled_back_queue_can_be_forwarded_under_a_new_name(
     q = open_queue()
     q.put_many([b"A", b"B"])
     assert "another --name" in forward_once(broker.url, code=7)
-    forward_once(broker.url, "--name", "other")
+    forward_once(broker.url, "--name", "other", "--acked", "skip")
     assert "0 resent" in forward_once(broker.url)
     assert sorted(record.body for record in broker.stored(q.uuid)) == [b"1", b"2", b"A", b"B"]
 
@@ -379,7 +379,7 @@ def test_backup_forwarded_under_a_new_name_is_sent_in_full(
     q.put_many([b"1", b"2"])
     mpqueue.backup(q.path, tmp_path / "copy")
     forward_once(broker.url, *broker.extra)
-    forward_once(broker.url, "--name", "other", path=tmp_path / "copy")
+    forward_once(broker.url, "--name", "other", "--acked", "skip", path=tmp_path / "copy")
     with mpqueue.Queue(tmp_path / "copy") as restored:
         assert bodies(broker, restored) == [b"1", b"2"]
     assert "0 resent" in forward_once(broker.url)

@@ -1,7 +1,8 @@
 """Every accepted item is stored by the broker, queued, a dead letter, or counted as lost.
 
 Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
-rollbacks, outages, kills, power cuts, restored backups and option changes.
+rollbacks, outages, kills, power cuts, restored backups, option changes, changes of the address or
+name, and the loss of the state file.
 """
 
 from __future__ import annotations
@@ -24,7 +25,15 @@ from mpqueue import reader
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
 from mpqueue._util.backoff import Backoff
-from mpqueue.forward import Forwarder, Record, RecordRefused, SinkLost, SinkUnavailable, Source
+from mpqueue.forward import (
+    Forwarder,
+    Record,
+    RecordRefused,
+    SinkLost,
+    SinkRefused,
+    SinkUnavailable,
+    Source,
+)
 
 SMALL = {"segment_size": 1 << 16}
 RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]
@@ -45,14 +54,15 @@ class Broker:
     def __init__(self, world: World) -> None:
         self.name = "first address"
         self.world = world
-        self.streams: dict[tuple[str, str], list[Record]] = {}
+        self.server = 0
+        self.streams: dict[tuple[int, str, str], list[Record]] = {}
         self.stream: list[Record] = []
         self.removed: set[bytes] = set()
         self.trimmed: set[tuple[int, int]] = set()
         self.limit = 1 << 30
 
     def open(self, source: Source) -> None:
-        self.stream = self.streams.setdefault((source.uuid, source.name), [])
+        self.stream = self.streams.setdefault((self.server, source.uuid, source.name), [])
 
     def last_offset(self) -> tuple[int, int] | None:
         self.expected = self.end()
@@ -99,6 +109,8 @@ class World:
         self.retained = options in RETAINED
         self.exact = True  # False once an event has made duplicates legitimate.
         self.redriven = False
+        self.used = {(0, self.name)}
+        self.answer: str | None = None  # The operator's choice if the forwarder asks for one.
         self.faults: dict[int, str] = {}
         self.steps = 0
         self.synced = self.at_kill = b""
@@ -135,7 +147,18 @@ class World:
         options = {"name": self.name, "batch": batch, "strict": strict, "retry_timeout": 60}
         forwarder = Forwarder(self.queue, self.broker, on_warning=warnings.append, **options)
         try:
-            forwarder.run(once=True)
+            try:
+                forwarder.run(once=True)
+            except SinkRefused as error:
+                if "--acked resend" not in str(error):
+                    raise
+                # Skipping is correct only on the first run, or for a sink that was never used.
+                first_run = not self.broker.removed and not any(self.broker.streams.values())
+                options["acked"] = self.answer or ("skip" if first_run else "resend")
+                forwarder = Forwarder(
+                    self.queue, self.broker, on_warning=warnings.append, **options
+                )
+                forwarder.run(once=True)
         except Killed:
             self.state_file.write_bytes(self.at_kill)
             return True
@@ -179,7 +202,7 @@ class World:
 
     def consume(self, outcomes: list[str]) -> None:
         with self.queue.consumer() as consumer:
-            items = consumer.reserve_many(len(outcomes), timeout=0)
+            items = consumer.reserve_many(len(outcomes), timeout=0) if outcomes else []
             for item, outcome in zip(items, outcomes, strict=False):
                 if outcome == "ack":
                     self.consumed.add(item.body[:LABEL])
@@ -201,15 +224,66 @@ class World:
     def limit_writes(self, records: int) -> None:
         self.broker.limit = records
 
-    def rename(self) -> None:
+    def switch(self, server: int, name: str) -> None:
+        """Forward to a new destination, or return to an earlier one."""
         self.settle()
-        self.name += "x"
+        self.broker.name += "x" * (server != self.broker.server)
+        self.broker.server, self.name = server, name
+        if (server, name) in self.used:
+            self.exact = False  # The sink also receives the items that went elsewhere.
+        else:
+            self.answer = "skip"
+        self.used.add((server, name))
+        self.settle()
+        self.answer = None
+
+    def rename(self) -> None:
+        self.switch(self.broker.server, self.name + "x")
+
+    def detour(self, rename: bool, items: int, records: int) -> None:
+        """Use another server or name for a while, during which the first one loses records."""
+        self.settle()
+        server, name, stream = self.broker.server, self.name, self.broker.stream
+        fresh = len(self.used)
+        self.switch(*((server, f"detour{fresh}") if rename else (fresh, name)))
+        self.put(["now"] * items, 10)
+        self.settle()
+        self.broker.stream = stream
+        self.broker.roll_back(records)
         self.broker.stream = []
+        self.switch(server, name)
+
+    def respell(self, records: int) -> None:
+        """Reach the same broker at another address after it has lost records."""
+        self.settle()
+        self.broker.roll_back(records)
+        self.broker.name += "x"
+        self.exact &= len(self.used) == 1  # Skipped items may be resent.
+        self.settle()
+
+    def lose_state(self, contents: bytes | None, records: int) -> None:
+        self.settle()
+        self.broker.roll_back(records)
+        if contents is None:
+            self.state_file.unlink()
+        else:
+            self.state_file.write_bytes(contents)
+        self.exact = False
+        self.answer = "resend"
+        # A delayed item below the sink offset would make the forwarder refuse the sink.
+        try:
+            self.settle()
+        except SinkRefused:
+            self.name += "y"
+            self.used.add((self.broker.server, self.name))
+            self.settle()
+        self.answer = None
 
     def fail_over(self) -> None:
-        """Reach the broker at a new address. An empty broker there would count as a new sink."""
+        """Reach the broker at a new address."""
         self.settle()
         self.broker.name += "x"
+        self.exact &= len(self.used) == 1
         if len(self.broker.stream) > 1:
             self.broker.roll_back(len(self.broker.stream) // 2)
         self.settle()
@@ -230,6 +304,20 @@ class World:
         self.exact = self.retained = False  # A backup omits the segments of acked items.
         if records:
             self.broker.roll_back(records)
+        self.settle()
+
+    def rerun_restored(self, runs: int, records: int) -> None:
+        """Lose the original's records only after the restored queue has been forwarded."""
+        self.settle()
+        original = self.broker.stream
+        self.restore([], 0)
+        for _ in range(runs):
+            self.put(["now"], 10)
+            self.settle()
+        own, self.broker.stream = self.broker.stream, original
+        self.broker.roll_back(records)
+        self.broker.stream = own
+        self.broker.roll_back(records)
         self.settle()
 
     def settle_origin(self) -> None:
@@ -330,6 +418,10 @@ OTHER = st.one_of(
     event("limit_writes", st.integers(1, 4)),
     event("rename"),
     event("fail_over"),
+    event("respell", RECORDS),
+    event("detour", st.booleans(), st.integers(0, 3), RECORDS),
+    event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
+    event("rerun_restored", st.integers(0, 3), RECORDS),
     event("restore", OUTCOMES, st.just(0) | RECORDS),
 )
 ROUND = st.tuples(
@@ -353,6 +445,30 @@ def test_every_item_is_accounted_for(examples: int) -> None:
             world.verify()
 
     check()
+
+
+@pytest.mark.parametrize("options", [{}, {"retain": 3600}], ids=["default", "retain"])
+@pytest.mark.parametrize("records", [5, 1000])
+@pytest.mark.parametrize(
+    "change",
+    [
+        ("respell",),
+        ("detour", False, 3),
+        ("detour", True, 0),
+        ("lose_state", None),
+        ("lose_state", b"corrupt"),
+        ("rerun_restored", 2),
+        ("rerun_restored", 7),
+    ],
+    ids=str,
+)
+def test_a_second_event_does_not_hide_a_loss(
+    options: dict[str, Any], records: int, change: tuple[Any, ...]
+) -> None:
+    with simulation(options) as world:
+        world.put(["now"] * 12, 20_000)
+        getattr(world, change[0])(*change[1:], records)
+        world.verify()
 
 
 @pytest.mark.parametrize("step", [0, 2], ids=["reported at once", "killed after counting"])

@@ -137,7 +137,7 @@ def test_redriven_items_keep_their_identity_and_are_sent_in_queue_order(
         item = consumer.reserve()
         name = item.id
         item.dead_letter()
-    run(q, sink)
+    run(q, sink, acked="skip")
     q.dead.redrive()
     q.put(b"3")
     run(q, sink)
@@ -200,7 +200,7 @@ def test_checking_another_sink_or_using_a_wrong_url_keeps_the_offset_and_name(
     q, emptied = open_queue(), MemorySink()
     q.put(b"1")
     run(q, MemorySink(), name="orders")
-    forward.Forwarder(q, forward.open_sink("exec:cat")).check()
+    forward.Forwarder(q, forward.open_sink("exec:cat"), acked="skip").check()
     with pytest.raises(forward.SinkRefused):
         run(q, forward.open_sink(f"file:{q.path}"))
     assert run(q, emptied).resent == 1
@@ -219,7 +219,9 @@ def test_renaming_the_directory_keeps_the_source_name(
         moved.put(b"2")
         run(moved, sink)
         assert {source.name for source in sink.opened} == {"spool"}
-        run(moved, sink, name="given")
+        with pytest.raises(forward.SinkRefused, match="name has changed"):
+            run(moved, sink := MemorySink(), name="given")
+        assert run(moved, sink, name="given", acked="skip").resent == 0
         assert sink.opened[-1].name == "given"
         assert sink.opened[-1].confirmed is None
     (tmp_path / "other name").rename(spool)
@@ -311,7 +313,7 @@ def test_queue_rolled_back_in_place_is_refused(
         q = open_queue()
     with pytest.raises(forward.SinkRefused, match="never sent"):
         run(q, sink)
-    run(q, elsewhere := MemorySink(), name="other")
+    run(q, elsewhere := MemorySink(), name="other", acked="skip")
     assert elsewhere.bodies()[-3:] == [b"A", b"B", b"C"]
 
 
@@ -349,6 +351,21 @@ def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguou
     assert sink.bodies() == [b"1", b"2"]
 
 
+def test_first_run_needs_a_choice_only_if_items_were_acked(open_queue: OpenQueue) -> None:
+    for bodies in ([], [b"1"], [b"2"]):  # Each reboot leaves unused sequence numbers.
+        with open_queue() as q:
+            q.put_many(bodies)
+        Path(q.path, "control").unlink()
+    q, sink = open_queue(), MemorySink()
+    forward.Forwarder(q, sink).check()
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+    with pytest.raises(forward.SinkRefused, match="--acked skip"):
+        run(q, sink)
+    run(q, sink, acked="skip")
+    assert sink.bodies() == [b"2"]
+
+
 def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path) -> None:
     q, sink = open_queue(segment_size=1 << 16), MemorySink()
     assert "mpqueue_forward" not in metrics.render([spool])
@@ -360,6 +377,7 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
     sink.records = sink.records[:1]
     lost = forward.Forwarder(q, sink, on_warning=lambda text: None)
     lost.check()
+    assert lost.missing == 19
     found = metrics.read(spool).values
     assert (found["forward_lag_items"], found["forward_sent_items"]) == (1, 20)
     assert found["forward_sink_lost"] == 0
@@ -413,6 +431,15 @@ def test_invalid_urls_are_usage_errors(spool: Path, capsys: pytest.CaptureFixtur
     ):
         assert main(["forward", str(spool), url]) == 2
         assert text in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", [["extra"], ["--batch"], ["--acked"], ["--linger"], ["--url"]])
+def test_argument_errors_do_not_reveal_a_password(
+    words: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["forward", "spool", "url", *words, "redis://:my secret@host/0"])
+    assert "secret" not in capsys.readouterr().err
 
 
 def test_third_party_sinks_are_loaded_from_entry_points(
@@ -496,7 +523,7 @@ def test_a_retry_that_another_consumer_delayed_is_sent_in_order(open_queue: Open
         held.nack(3600)
         acked.ack()
         in_window.nack(3600)
-    run(q, sink)
+    run(q, sink, acked="skip")
     assert sink.bodies() == [b"held", b"in flight", b"in the window", b"new"]
     assert [record.offset[1] for record in sink.records] == [items[0].seq, 3, 4, 5]
 
@@ -575,7 +602,7 @@ def test_an_item_that_cannot_be_dead_lettered_is_sent_in_order(open_queue: OpenQ
         c.reserve().dead_letter("first")
         q.dead.queue.set_options(capacity=1)
         c.reserve().nack()
-    run(q, sink)
+    run(q, sink, acked="skip")
     assert (sink.bodies(), len(q)) == ([b"no space", b"later"], 0)
 
 
@@ -598,7 +625,7 @@ def test_a_rejected_item_waits_for_space_while_later_items_are_sent(
     for _ in range(2):  # The second run must not ack the rejected item as already sent.
         q.put_many([b"a", b"bad", b"b"])
         with pytest.raises(mpqueue.Full):
-            run(q, sink, batch=2)
+            run(q, sink, batch=2, acked="skip")
     assert (sink.bodies(), len(q)) == ([b"a", b"b"] * 2, 2)
     assert main(["set", f"{q.path}/dead", "capacity=10"]) == 0
     run(q, sink)

@@ -121,7 +121,7 @@ def test_command_exit_status_determines_the_outcome(
     ]
     assert [letter.body for letter in q.dead] == [b"unwanted"]
     q.put(b"stays")
-    assert "cannot be run" in forward_once("exec:/no/such/command", code=7)
+    assert "cannot be run" in forward_once("exec:/no/such/command", "--acked=skip", code=7)
     assert "took longer" in forward_once(
         "exec:sleep 1000", "--timeout", "10ms", "--retry-timeout", "0s", code=74
     )
@@ -177,15 +177,16 @@ def test_check_does_not_modify_or_create_files(open_queue: OpenQueue, tmp_path: 
     assert [path.read_text() for path in tmp_path.glob("out*")] == ["no line end"]
 
 
-def test_empty_sink_causes_a_warning_or_a_resend_in_strict_mode(
+def test_an_empty_sink_at_a_new_address_requires_a_choice(
     open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
     q = open_queue()
     q.put(b"1")
     forward_once(f"file:{tmp_path}/first")
-    assert "1 resent" in forward_once(f"file:{tmp_path}/second", "--strict")
+    assert "1 resent" in forward_once(f"file:{tmp_path}/second", "--acked", "resend")
     q.put(b"2")
-    assert "treated as a new sink" in forward_once(f"file:{tmp_path}/third")
+    assert "--acked skip" in forward_once(f"file:{tmp_path}/third", code=7)
+    forward_once(f"file:{tmp_path}/third", "--acked", "skip")
     assert [line["body"] for line in lines(tmp_path / "third")] == ["2"]
 
 
@@ -202,7 +203,7 @@ def test_backup_takes_over_the_file_only_under_the_original_name(
     assert "1 sent, 0 skipped, 0 resent" in forward_once(url, path=copy)
     q.put(b"2")
     assert "or to another file" in forward_once(url, code=7)
-    forward_once(f"{url}2")
+    forward_once(f"{url}2", "--acked", "skip")
     assert [line["body"] for line in lines(tmp_path / "out2")] == ["2"]
 
 

@@ -260,4 +260,4 @@ def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
         cluster.ask(first, lambda js: js.add_stream(name="single", subjects=["mpq.>"]))
         login = f"nats://me:{PASSWORD}@"
         url = f"{login}{CLOSED},{login}{hosts([second])}"
-        assert "--replicas 3" in forward_once(url, "--name", "other", *RETRY)
+        assert "--replicas 3" in forward_once(url, "--name", "other", "--acked=skip", *RETRY)
