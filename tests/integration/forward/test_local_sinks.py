@@ -123,9 +123,11 @@ def test_command_exit_status_determines_the_outcome(
     q.put(b"stays")
     assert "cannot be run" in forward_once("exec:/no/such/command", "--acked=skip", code=7)
     assert "took longer" in forward_once(
-        "exec:sleep 1000", "--timeout", "10ms", "--retry-timeout", "0s", code=74
+        "exec:sleep 1000", "--acked=skip", "--timeout", "10ms", "--retry-timeout", "0s", code=74
     )
-    assert "SIGKILL" in forward_once("exec:kill -9 $$", "--retry-timeout", "0s", code=74)
+    assert "SIGKILL" in forward_once(
+        "exec:kill -9 $$", "--acked=skip", "--retry-timeout", "0s", code=74
+    )
     forward_once("exec:", code=2)
     assert len(q) == 1
 

@@ -67,7 +67,7 @@ def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQ
     connection = postgres.connect(dbname="legacy", options="", autocommit=True)
     url = "postgresql://?" + urlencode(conninfo_to_dict(server.conninfo, dbname="legacy"))
     q = open_queue()
-    forward = ["forward", q.path, url, "--once", "--create"]
+    forward = ["forward", q.path, url, "--once", "--create", "--acked", "skip"]
     connection.execute("CREATE TABLE t (name text)")
     for _ in range(2):
         Outbox(connection).watch("t")
