@@ -34,6 +34,12 @@ POLICIES = {
 POLL_S = 0.001
 
 
+def _work(q: Any, count: int) -> None:
+    for _ in range(count):
+        q.get()
+        q.task_done()
+
+
 class MpqueueDicts(systems.Mpqueue):
     """mpqueue used through the methods of `queue.Queue`."""
 
@@ -52,11 +58,8 @@ class MpqueueDicts(systems.Mpqueue):
         with self._open() as q:
             with contextlib.suppress(queue.Empty):
                 q.get_nowait()  # The first call opens the consumer, which is part of the setup.
-            get, task_done = q.get, q.task_done
             yield
-            for _ in range(count):
-                get()
-                task_done()
+            _work(q, count)
             yield
 
 

@@ -19,6 +19,7 @@ this module. Call _leave_fast_path() before using the counters or the tracked it
 from __future__ import annotations
 
 import atexit
+import inspect
 import math
 import os
 import sys
@@ -38,7 +39,7 @@ from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks
 from mpqueue._util import log
 from mpqueue._util.plural import count
-from mpqueue._util.suspensions import Suspensions
+from mpqueue._util.yield_check import refuse_task_done
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 NOT_ITS_OWN = (
@@ -75,7 +78,7 @@ def warn_at_exit() -> None:
 
 
 def _caller() -> FrameType | None:
-    """Return the frame that called the queue's get() or get_nowait()."""
+    """Return the frame that called the queue's get(), get_nowait() or task_done()."""
     try:
         frame = sys._getframe(3)
     except ValueError:  # The method is the target of a thread that C code started.
@@ -213,7 +216,8 @@ class Tasks(FastTasks):
         # at that time.
         self._workers: dict[int, int] = {}
         self._handed_off = False  # Whether items are finished by threads that did not get them.
-        self._generators = Suspensions()
+        # The bytecode offsets at which each generator function has called get().
+        self._generator_gets: dict[CodeType, frozenset[int]] = {}
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
@@ -283,10 +287,11 @@ class Tasks(FastTasks):
             return value
         if (found := unwinding.current()) is not None:
             _ends_work(found.error, +1)
-        caller = _caller()
+        if (caller := _caller()) and caller.f_code.co_flags & _GENERATOR:
+            known = self._generator_gets.get(caller.f_code, frozenset())
+            self._generator_gets[caller.f_code] = known | {caller.f_lasti}
         self._last_caller = caller.f_code if caller else None
         self._track(item)
-        self._generators.watch()
         return value
 
     def _track(self, item: Any) -> None:
@@ -324,7 +329,7 @@ class Tasks(FastTasks):
         and this thread's last get() succeeded. The caller must hold the lock, and must have called
         _merge_fast_path().
         """
-        if self._count or self._interrupted or self._generators.used:
+        if self._count or self._interrupted or self._generator_gets:
             return
         if self._nowait and self._last_caller and self._this_thread.failed_get is None:
             self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
@@ -425,8 +430,8 @@ class Tasks(FastTasks):
         An item whose work raised an exception is dead-lettered instead, and one whose work was
         interrupted stays unacked.
         """
-        if self._generators.yielded:
-            self._generators.refuse_resumed()
+        if self._generator_gets and (caller := _caller()):
+            refuse_task_done(caller, self._generator_gets.get(caller.f_code, frozenset()))
         found = unwinding.current()
         with self._lock:
             self._merge_fast_path()
@@ -438,8 +443,6 @@ class Tasks(FastTasks):
                 self._enter_fast_path()
             else:
                 items, failed = self._finish(value, found)
-            if self._generators.used and not self._count:
-                self._generators.clear()
             if thread not in self._workers:
                 self._handed_off = True
         try:

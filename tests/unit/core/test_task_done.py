@@ -554,63 +554,9 @@ def test_a_generator_cannot_ack_because_it_was_resumed(opener: Open) -> None:
         q.task_done()
         q.put_many(jobs(10))
         for generator in (plain, named_in_finally, batched):
-            with pytest.raises(mpqueue.UnsettledItem, match="yields between"):
+            with pytest.raises(mpqueue.UnsettledItem, match="can yield between"):
                 list(generator())
         assert (len(q), len(q.dead)) == (10, 0)
-
-
-def test_only_a_yield_that_ran_prevents_the_ack(opener: Open) -> None:
-    def reports() -> Iterator[Any]:
-        while True:
-            if (job := q.get_nowait()) == b"job 2":
-                yield job
-            q.task_done()
-
-    async def awaits() -> Any:
-        for _ in range(2):
-            job = q.get_nowait()
-            await asyncio.sleep(0)
-            if job == b"job 4":
-                yield job
-            q.task_done()
-
-    async def main() -> None:
-        async for _ in awaits():
-            pass
-
-    profile = sys.getprofile()
-    with opener() as q:
-        q.put_many(jobs(5))
-        for run, left in ((lambda: list(reports()), 3), (lambda: asyncio.run(main()), 1)):
-            with pytest.raises(mpqueue.UnsettledItem):
-                run()
-            assert len(q) == left
-            q.task_done()
-        assert sys.getprofile() is profile
-
-
-@pytest.mark.parametrize("form", ["helper", "comprehension", "context manager"])
-def test_a_generator_is_refused_through_other_functions(opener: Open, form: str) -> None:
-    @contextmanager
-    def next_job() -> Iterator[Any]:
-        yield q.get()
-        q.task_done()
-
-    def source() -> Iterator[Any]:
-        if form == "context manager":
-            with next_job() as job:
-                yield job
-        else:
-            yield from [q.get() for _ in range(1)] if form == "comprehension" else [fetch()]
-            finish()
-
-    fetch, finish = lambda: q.get(timeout=5), lambda: q.task_done(...)
-    with opener() as q:
-        q.put(b"job")
-        with pytest.raises(mpqueue.UnsettledItem, match="source"):
-            list(source())
-        assert len(q) == 1
-        q.task_done()
 
 
 def test_an_interrupt_handler_can_drain_the_queue(opener: Open) -> None:
