@@ -16,7 +16,7 @@ from growth import fill
 from systems import load
 
 HELD = 32_000
-BACKLOGS = (HELD, 10_000_000)
+BACKLOGS = (2 * HELD, 10_000_000)
 
 HOLD = """
 import sys, mpqueue._core.arrays
@@ -27,13 +27,15 @@ def anonymous():
 
 held, length = int(sys.argv[2]), int(sys.argv[3])
 with mpqueue.Queue(sys.argv[1]) as q, q.consumer() as consumer:
+    consumer.discard_until(10_000)  # Leave the first segment, which is small.
     consumer.reserve().release()
     before = anonymous()
     items = consumer.reserve_array(held, f"V{length}")
     if len(items) != held:
         sys.exit(f"reserved {len(items)} items, expected {held} from one segment")
     print(anonymous() - before, before)
-    items.nack()
+    with items:
+        sys.exit()  # An orderly exit returns the items without counting an attempt.
 """
 
 
