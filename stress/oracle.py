@@ -184,6 +184,8 @@ def _check_order(deliveries: list[Delivery], puts: Puts, verdict: Verdict) -> No
         if due is not None or delivery.seq != delivery.origin or delivery.seq in seen:
             continue
         seen.add(delivery.seq)
+        if delivery.attempts > 2:
+            continue  # Two consumers died before they recorded the item, so it may be overtaken.
         if delivery.seq < highest:
             verdict.report(f"seq {delivery.seq}: first delivered after seq {highest}")
         highest = max(highest, delivery.seq)

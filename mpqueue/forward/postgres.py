@@ -142,7 +142,7 @@ class PostgresTables:
                 )
             for table, columns in _TABLES.items():
                 if self._options.create:
-                    database.create(table, f"CREATE TABLE {table} ({columns})")
+                    database.create(table, f"CREATE TABLE IF NOT EXISTS {table} ({columns})")
             self._queue = self._claim(source)
             self._check_tables()
 
