@@ -634,7 +634,8 @@ static void verify(struct run *run, int state, char path[256])
         if (after == NULL)
             exit(2);
         shadow_start(after, path, run->seed * 7919 + (uint64_t)state * 31 + (uint64_t)depth);
-        after->clock_ns = run->world->clock_ns + 1000 * MPQ_MS;
+        /* Each boot has a later time, because quarantined files are named by it. */
+        after->clock_ns = run->world->clock_ns + (1 + (uint64_t)depth) * 1000 * MPQ_MS;
         counted.sum[STATES]++;
         after->full = state % 4 == 3 && has_control(run, path);
         if (depth < 3 && shadow_random(after) % 3 == 0)
