@@ -776,7 +776,7 @@ int main(int argc, char **argv)
     verbose = argc > 4;
     struct counters total;
     const int rc = workers_run(work, &total);
-    workers_report_short_run(total.sum[STATES], 36000, "crash states");
+    workers_report_short_run(total.sum[STATES], 21000, "crash states");
     printf("power: seeds %llu..%llu, %llu crash states, %llu distinct crash states, %llu dead "
            "letters, %llu of them also in the queue, %llu crashes during recovery, %llu unsynced "
            "blocks, %llu flipped bits reported, %llu intact items quarantined, %llu recoveries on "

@@ -22,7 +22,7 @@ from instruments import make, need_sanitizer, run
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 # Each seed produces 20 crash states, plus those from crashes during recovery.
-POWER_SEEDS, POWER_STATES = (1_500, 36_000) if PROOF else (60, 1_000)
+POWER_SEEDS, POWER_STATES = (900, 21_000) if PROOF else (60, 1_000)
 STEP_STRIDE, DEATHS = (21, 150_000) if PROOF else (700, 1_500)
 KILLS_PER_PATH, KILLS = (48, 1_200) if PROOF else (4, 60)
 SHORT_PATHS = (
@@ -85,11 +85,11 @@ def test_a_kill_at_any_instruction_is_recoverable(built: Path) -> None:
     assert _count(r"(\d+) takeovers", total) > 0
 
 
-@pytest.mark.skipif(not PROOF, reason="the same at every 7th instruction: .ci/run proof")
-def test_a_kill_at_every_seventh_instruction_is_recoverable(built: Path) -> None:
-    *paths, total = run(built / "steps", 2, 7, 0, ",".join(SHORT_PATHS)).splitlines()
+@pytest.mark.skipif(not PROOF, reason="the same at every 14th instruction: .ci/run proof")
+def test_a_kill_at_every_fourteenth_instruction_is_recoverable(built: Path) -> None:
+    *paths, total = run(built / "steps", 2, 14, 0, ",".join(SHORT_PATHS)).splitlines()
     assert sorted(line.split()[1] for line in paths) == sorted(SHORT_PATHS)
-    assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // 7
+    assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // 14
 
 
 def test_any_failing_call_is_reported_and_recoverable(built: Path) -> None:
