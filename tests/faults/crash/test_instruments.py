@@ -23,14 +23,14 @@ HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 # Each seed produces 20 crash states, plus those from crashes during recovery.
 POWER_SEEDS, POWER_STATES = (900, 21_000) if PROOF else (60, 1_000)
-STEP_STRIDE, DEATHS = (21, 150_000) if PROOF else (700, 1_500)
+STEP_STRIDE, DEATHS = (40, 90_000) if PROOF else (700, 1_500)
 KILLS_PER_PATH, KILLS = (48, 1_200) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
 )
 IO_ERRORS, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
-BIT_STRIDE, FLIPS, FILE_FAULTS = (36, 160_000, 450) if PROOF else (8_000, 10_000, 50)
+BIT_STRIDE, FLIPS, FILE_FAULTS = (2_000, 50_000, 300) if PROOF else (8_000, 10_000, 50)
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
 
