@@ -300,7 +300,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     ) -> Put:
         """Put (body, metadata) pairs and apply the operations `also` in the same commit.
 
-        `moved` is an entry being requeued, which keeps its time and ignores capacity and sealing.
+        `moved` is an entry that is being requeued. It keeps its original timestamp, and is accepted
+        even if the queue is full or sealed.
         """
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
             raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")

@@ -150,8 +150,8 @@ def read_json_lines(
     batches = _read_split(descriptor, "jsonl", max_length, max_size)
 
     def parse_line(line: bytes) -> Entry | None:
-        # Most lines are plain UTF-8 without surrounding whitespace. json.loads() would spend a
-        # third of its time on finding that out.
+        # Most lines are plain UTF-8 without surrounding whitespace. Parse them directly, because
+        # json.loads() spends a third of its time on the encoding and the whitespace.
         try:
             text = line.decode()
             value, end = _decode_prefix(text)
