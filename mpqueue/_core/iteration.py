@@ -231,7 +231,7 @@ class IterationMixin(Generic[T]):
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
         become due during the pass may be left too. The pass waits up to one second for a producer
-        that is in the middle of a put, and up to 10 seconds for each suspect that is retried in
+        that is in the middle of a put, and for a limited time for each suspect that is retried in
         isolation.
 
         Args:

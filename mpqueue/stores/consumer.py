@@ -225,8 +225,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 return False
             elif self._isolation.has_other_suspect(seq):
                 self._postpone(seq, isolation.POSTPONE_S)
-            elif attempts.exhausted(queue, count) and not self._isolation.admit(seq):
-                self._return(seq)
+            elif (extra := count - queue.max_attempts) >= 0 and (
+                delay := self._isolation.admit(seq, extra)
+            ) is not None:
+                self._postpone(seq, delay)
             else:
                 return False
         return True
@@ -278,13 +280,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             seqs.append(self._alone)
         self._alone = 0
         for item in items:
-            extra = -1 if queue.max_attempts is None else item.attempts - queue.max_attempts
-            if 0 <= extra < isolation.EXTRA_ATTEMPTS and len(self._in_flight) == 1:
+            if attempts.exhausted(queue, item.attempts) and len(self._in_flight) == 1:
                 self._alone = item.seq
-            # After EXTRA_ATTEMPTS beyond max_attempts, attribute a crash to the item even if others
-            # are in flight. A slow item could otherwise crash the process forever.
-            confirmed = self._alone == item.seq or extra >= isolation.EXTRA_ATTEMPTS
-            self._set_confirmed(item.seq, confirmed)
+            self._set_confirmed(item.seq, self._alone == item.seq)
         self._unstored.difference_update(seqs)
         return attempts.writes(queue, seqs)
 

@@ -6,8 +6,10 @@ flight, so that it may not have caused the crash.
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock.
 
-I1  A suspect holds back other items for at most LIMIT_S.
-I2  No item that was in flight during a crash is delivered while a suspect is in flight, however
+I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
+I2  The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
+    does so alone.
+I3  No item that was in flight during a crash is delivered while a suspect is in flight, however
     long the suspect takes.
 """
 
@@ -18,7 +20,11 @@ from collections.abc import Collection
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
-EXTRA_ATTEMPTS = 3  # The most attempts beyond max_attempts that a suspect gets.
+_DOUBLINGS_MAX = 24
+
+
+def _time_limit(extra: int) -> float:
+    return LIMIT_S * (1 << min(extra, _DOUBLINGS_MAX))
 
 
 class Isolation:
@@ -31,6 +37,8 @@ class Isolation:
     def __init__(self, in_flight: Collection[int]) -> None:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
+        self._extra = 0  # Its attempts beyond max_attempts before that delivery.
+        self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.
         self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
@@ -59,18 +67,33 @@ class Isolation:
         """Return whether a suspect other than `seq` is in flight."""
         return self._suspect != seq and self._suspect in self._in_flight
 
-    def admit(self, seq: int) -> bool:
-        """Return whether the suspect `seq`, which was just reserved, may be delivered now.
+    def admit(self, seq: int, extra: int) -> float | None:
+        """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
 
         It may if it is alone in flight or has waited for LIMIT_S. While it waits or runs, other
         deliveries are paused until the time `until`.
+
+        Args:
+            seq: The suspect's sequence number.
+            extra: The number of attempts that it has had beyond max_attempts.
+
+        Returns:
+            None to deliver the suspect, or else the delay in seconds with which to return it.
         """
-        alone, now = len(self._in_flight) == 1, time.monotonic()
-        # Do not restart the time limit while other items stay in flight. One long job would
-        # otherwise stop all deliveries once for each suspect.
-        if alone or not self.until:
-            self.until = now + LIMIT_S
-        self._waiting = not alone and now < self.until
-        if not self._waiting:
-            self._suspect = seq
-        return not self._waiting
+        now = time.monotonic()
+        if len(self._in_flight) == 1:
+            self._wait_end = 0.0
+        else:
+            # All suspects share one wait. A long job would otherwise stop all deliveries once for
+            # each suspect.
+            self._wait_end = self._wait_end or now + LIMIT_S
+            self._waiting = now < self._wait_end
+            if self._waiting:
+                self.until = self._wait_end
+                return 0.0
+            # A suspect that keeps failing next to a long job must not be retried in a tight loop.
+            if seq == self._suspect and extra > self._extra:
+                self._suspect, self._wait_end = 0, 0.0
+                return _time_limit(extra)
+        self._suspect, self._extra, self.until = seq, extra, now + _time_limit(extra)
+        return None

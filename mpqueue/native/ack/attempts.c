@@ -82,14 +82,6 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
-/* Returns true if this is the last extra attempt that a suspect gets. Such an attempt is confirmed
- * even if other items are in flight, so that a slow item cannot crash the consumer forever. */
-static bool is_last_chance(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
-{
-    return entry->seq == consumer->isolation.seq &&
-           entry->attempts >= mpq_attempts_limit(consumer) + MPQ_ISOLATION_ATTEMPTS;
-}
-
 /* Call this when a second item is delivered. The first item's attempt becomes unconfirmed, because
  * either item could now cause a crash. */
 static void end_alone(struct mpq_consumer *consumer)
@@ -97,7 +89,7 @@ static void end_alone(struct mpq_consumer *consumer)
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
     const bool in_flight = entry->seq == consumer->alone && entry->state == MPQ_ENTRY_IN_FLIGHT;
     consumer->alone = 0;
-    if (in_flight && !is_last_chance(consumer, entry)) {
+    if (in_flight) {
         entry->confirmed = false;
         mpq_entry_store(consumer, entry);
     }
@@ -111,20 +103,18 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
     if (entry->attempts < UINT16_MAX)
         entry->attempts++;
     entry->uncounted = false;
-    entry->confirmed = mpq_attempts_exhausted(consumer, entry->attempts) &&
-                       (consumer->in_flight == 1 || is_last_chance(consumer, entry));
+    entry->confirmed =
+        mpq_attempts_exhausted(consumer, entry->attempts) && consumer->in_flight == 1;
     if (entry->confirmed)
         consumer->alone = entry->seq;
     mpq_entry_store(consumer, entry);
 }
 
-void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+void mpq_attempts_defer(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (consumer->alone != 0) /* Even an uncounted delivery can crash the consumer. */
         end_alone(consumer);
-    if (entry->seq == consumer->isolation.seq)
-        consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */
 }
 
 void mpq_attempts_refund(struct mpq_entry *entry)

@@ -6,8 +6,6 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-#define MPQ_ISOLATION_ATTEMPTS 3u /* the most attempts beyond the limit that a suspect gets */
-
 /* Returns the word of the attempts table for `seq`, without its tag, or 0 if there is none. */
 static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
 {
@@ -26,7 +24,7 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Records the delivery of an item whose attempt a supervisor will count later. */
-void mpq_attempts_defer(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);

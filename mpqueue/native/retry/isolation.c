@@ -3,19 +3,21 @@
  * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
  * an item that has reached max_attempts, but whose last attempt is unconfirmed because other items
  * were in flight (see ack/attempts.c). A suspect is delivered again with no other item in flight,
- * so only the item that crashes the consumer again becomes a dead letter. If other items join a
- * slow suspect and the consumer crashes, the item remains a suspect. It gets at most
- * MPQ_ISOLATION_ATTEMPTS attempts.
+ * and becomes a dead letter only if it fails while it is still alone.
  *
- * I1. A suspect blocks other items for at most ISOLATION_NS, so neither a slow suspect nor an
- *     application that needs a second item causes a stall. The exception is an ordered consumer,
- *     for which no item may overtake another.
- * I2. No item that was in flight during a crash joins a suspect, however long the suspect takes. */
+ * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
+ *     that needs a second item causes a stall. The exception is an ordered consumer, for which no
+ *     item may overtake another.
+ * I2. The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
+ *     does so alone.
+ * I3. No item that was in flight during a crash joins a suspect, however long the suspect takes. */
 #include "retry/isolation.h"
 
+#include "ack/attempts.h"
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
+#define DOUBLINGS_MAX 24u /* prevents an overflow */
 #define POSTPONE_NS (250 * MPQ_MS)
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
@@ -40,26 +42,56 @@ bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan
     return MPQ_UNLIKELY(item->attempts != 0) && !item->confirmed && suspect_in_flight(consumer);
 }
 
+static uint64_t time_limit(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    /* Another process may have raised the limit since the caller checked it. */
+    const uint64_t extra =
+        entry->attempts - mpq_min64(entry->attempts, mpq_attempts_limit(consumer));
+    return ISOLATION_NS << mpq_min64(extra, DOUBLINGS_MAX);
+}
+
+static uint64_t deadline(struct mpq_consumer *consumer, uint64_t ns)
+{
+    return consumer->ordered ? UINT64_MAX : mpq_deadline_after(consumer, ns);
+}
+
+static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns,
+                           struct mpq_error *error)
+{
+    if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
+        return mpq_fail_memory(consumer, error);
+    mpq_heap_remove(&consumer->ready, entry);
+    mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, ns));
+    return MPQ_AGAIN;
+}
+
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
-    if (suspect_in_flight(consumer)) {
-        if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))
-            return mpq_fail_memory(consumer, error);
-        mpq_heap_remove(&consumer->ready, entry);
-        mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, POSTPONE_NS));
-        return MPQ_AGAIN;
+    if (suspect_in_flight(consumer))
+        return postpone(consumer, entry, POSTPONE_NS, error);
+    if (consumer->in_flight == 0) {
+        isolation->wait_end_ns = 0;
+    } else {
+        /* All suspects share one wait. A long job would otherwise stop all deliveries once for each
+         * suspect. */
+        if (isolation->wait_end_ns == 0)
+            isolation->wait_end_ns = deadline(consumer, ISOLATION_NS);
+        isolation->waiting = mpq_now(consumer) < isolation->wait_end_ns;
+        if (isolation->waiting) {
+            isolation->until_ns = isolation->wait_end_ns;
+            return MPQ_EMPTY;
+        }
+        /* A suspect that keeps failing next to a long job must not be retried in a tight loop. */
+        if (entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
+            isolation->seq = isolation->wait_end_ns = 0;
+            return postpone(consumer, entry, time_limit(consumer, entry), error);
+        }
     }
-    /* Do not restart the time limit while other items stay in flight. One long job would otherwise
-     * stop all deliveries once for each suspect. */
-    if (consumer->in_flight == 0 || isolation->until_ns == 0)
-        isolation->until_ns =
-            consumer->ordered ? UINT64_MAX : mpq_deadline_after(consumer, ISOLATION_NS);
-    isolation->waiting = consumer->in_flight != 0 && mpq_now(consumer) < isolation->until_ns;
-    if (isolation->waiting)
-        return MPQ_EMPTY;
     isolation->seq = entry->seq;
+    isolation->attempts = entry->attempts;
+    isolation->until_ns = deadline(consumer, time_limit(consumer, entry));
     return MPQ_OK;
 }

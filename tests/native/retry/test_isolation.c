@@ -80,8 +80,8 @@ static void a_suspect_waits_a_limited_time_for_items_in_flight(void)
     end();
 }
 
-/* Lets another process reserve suspect 0, wait out the time limit, reserve item `other` and die. */
-static void crash_beside(uint32_t other)
+/* Lets another process reserve suspect 0, wait for `limit`, reserve item `other` and die. */
+static void crash_beside(uint32_t other, uint64_t limit)
 {
     int status;
     detach();
@@ -89,7 +89,9 @@ static void crash_beside(uint32_t other)
     if (child == 0) {
         attach();
         (void)take(0);
-        monotonic += LIMIT;
+        monotonic += limit - 1;
+        CHECK_EMPTY();
+        monotonic += 1;
         (void)take(other);
         raise(SIGKILL);
     }
@@ -98,18 +100,48 @@ static void crash_beside(uint32_t other)
     attach();
 }
 
-static void a_slow_suspect_that_was_not_alone_gets_three_more_attempts(void)
+static void a_slow_suspect_gets_more_time_until_it_fails_alone(void)
 {
     start(4, 1);
     PUT(0, 8, 0);
     PUT(1, 8, 0);
     crash_with(0, 2);
-    for (uint32_t other = 2; other < 5; other++) {
+    for (uint32_t other = 2; other < 7; other++) {
         PUT(other, 8, 0);
-        crash_beside(other);
+        crash_beside(other, LIMIT << (other - 2));
     }
-    for (uint32_t id = 1; id < 5; id++)
+    crash_with(0, 1);
+    for (uint32_t id = 1; id < 7; id++)
         ack(take(id));
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
+static void fail_as_batch(struct delivery delivery)
+{
+    CHECK_EQ(mpq_abandon(consumer, delivery.seq, delivery.token, MPQ_CAUSE_UNKNOWN, &error),
+             MPQ_OK);
+}
+
+static void a_suspect_that_fails_next_to_a_long_job_is_delayed(void)
+{
+    start(4, 1);
+    for (uint32_t id = 0; id < 3; id++)
+        PUT(id, 8, 0);
+    const struct delivery job = take(0);
+    fail_as_batch(take(1));
+    CHECK_EMPTY();
+    monotonic += LIMIT;
+    const struct delivery suspect = take(1);
+    CHECK_EMPTY();
+    fail_as_batch(suspect);
+    ack(take(2));
+    ack(job);
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 0);
+    monotonic += 2 * LIMIT + SECOND;
+    fail_as_batch(take(1));
     CHECK_EMPTY();
     CHECK_EQ(stats().dead_items, 1);
     end();
@@ -154,7 +186,8 @@ int main(void)
     RUN(only_the_suspect_that_crashes_again_becomes_a_dead_letter);
     RUN(a_suspect_withholds_other_items_for_a_limited_time);
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
-    RUN(a_slow_suspect_that_was_not_alone_gets_three_more_attempts);
+    RUN(a_slow_suspect_gets_more_time_until_it_fails_alone);
+    RUN(a_suspect_that_fails_next_to_a_long_job_is_delayed);
     RUN(an_item_from_the_same_crash_never_joins_a_suspect);
     RUN(closing_the_consumer_does_not_show_which_item_failed);
     return 0;

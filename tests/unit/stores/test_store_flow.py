@@ -111,19 +111,39 @@ def test_isolation_has_a_time_limit(clock: Clock) -> None:
         assert consumer.take(30).body == b"1"
 
 
-def test_a_slow_suspect_cannot_crash_the_process_forever(clock: Clock) -> None:
+def test_a_slow_suspect_gets_more_time_until_it_fails_alone(clock: Clock) -> None:
     queue = with_suspects(2, 0)
-    for _ in range(isolation.EXTRA_ATTEMPTS):
+    for attempt in range(5):
         queue.put(b"other")
         consumer = queue.consumer()
         in_flight = [consumer.reserve(0)]
-        clock.ahead += isolation.LIMIT_S
+        clock.ahead += isolation.LIMIT_S * (2**attempt - 0.5)
+        assert consumer.reserve(0) is None
+        clock.ahead += isolation.LIMIT_S / 2
         in_flight.append(consumer.reserve(0))
         assert [item.body for item in in_flight] == [b"0", b"other"]
         queue = crash(queue)
-    with queue, queue.consumer() as consumer:
-        assert len(list(consumer.drain(ack="on_read"))) == 1 + isolation.EXTRA_ATTEMPTS
+    in_flight = [queue.consumer().reserve(0)]
+    with crash(queue) as queue, queue.consumer() as consumer:
+        assert len(list(consumer.drain(ack="on_read"))) == 6
         assert [letter.body for letter in queue.dead] == [b"0"]
+
+
+@pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
+def test_a_suspect_that_fails_next_to_a_long_job_is_delayed(clock: Clock) -> None:
+    with StoreQueue(FaultyStore(), max_attempts=1) as queue, queue.consumer() as consumer:
+        queue.put_many([b"job", b"bad", b"other"])
+        job = consumer.reserve(0)
+        for _ in range(2):
+            assert consumer.reserve(0).body == b"bad"  # Dropping the item fails its attempt.
+            if not clock.ahead:
+                assert consumer.reserve(0) is None
+                clock.ahead += isolation.LIMIT_S
+        assert consumer.take(0).body == b"other"
+        job.ack()
+        assert (consumer.reserve(0), len(queue.dead)) == (None, 0)
+        clock.ahead += 2 * isolation.LIMIT_S
+        assert consumer.take(0).body == b"bad"
 
 
 @pytest.mark.parametrize("reader", ["none", "consumer", "reopen"])
