@@ -22,9 +22,11 @@ from typing import Any, Self
 
 from mpqueue import _native
 from mpqueue._core.queue import Queue
+from mpqueue._core.stall import Stall
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
+from mpqueue._util.plural import count
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _with_identity
 
@@ -417,6 +419,7 @@ class Relay:
         self._incomplete: set[str] = set()
         self._next_check = 0.0
         self._warned_full = False
+        self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
         self._release = self._acquire_lock(table, time.monotonic() + wait)
 
     def _acquire_lock(self, table: str, deadline: float) -> Callable[[], object]:
@@ -454,12 +457,14 @@ class Relay:
         )
         done: dict[str, int] = {}
         refused: list[tuple[str, int]] = []
+        self._blocked = None
         try:
             for number, stored, body, headers in rows:
                 key = _database.text(stored)
                 try:
                     self._put_row(key, body, headers, timeout)
                 except (Full, LockTimeout) as error:
+                    self._blocked = error
                     if not self._warned_full:
                         self._warned_full = True
                         log.warn(
@@ -527,6 +532,7 @@ class Relay:
         interval: float = 0.1,
         until_empty: bool = False,
         stop: Callable[[], bool] = lambda: False,
+        stall_timeout: float | None = None,
     ) -> None:
         """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
@@ -534,16 +540,28 @@ class Relay:
             interval: Seconds to sleep after a step that made no progress.
             until_empty: Return when no rows are pending.
             stop: Called after each step. A true result ends the loop.
+            stall_timeout: Seconds to wait while no item leaves the full queue, or `math.inf`. The
+                default is 300 seconds, or 10 seconds if no consumer can free space.
 
         Raises:
-            ValueError: `interval` is negative.
+            Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.
+            ValueError: `interval` or `stall_timeout` is negative.
             MpqueueError: A put or a flush failed.
         """
         _check("interval", interval)
+        _check("stall_timeout", stall_timeout or 0)
+        stall = Stall(self._queue, stall_timeout)
         while True:
             done = self.step()
             if stop() or (until_empty and not done and not self.pending()):
                 return
+            if done or (error := self._blocked) is None:
+                stall = Stall(self._queue, stall_timeout)
+            elif cause := stall.cause():
+                left = count(self.pending(), "row", "are")
+                text = f"The relay stopped because {cause}; {left} left, so run it again to resume"
+                error.args = (*error.args[:-1], f"{error}. {text}")
+                raise error
             if not done:
                 time.sleep(interval)
 

@@ -30,7 +30,7 @@ from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import TooLarge
+from mpqueue.exceptions import Full, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -306,6 +306,10 @@ class DeadLetters(Generic[T]):
             work = _Pass(consumer, target)
             try:
                 work.run(wanted, end, maximum)
+            except Full as error:
+                moved = count(work.done, "dead letter", "were")
+                error.args = (f"{error}. {moved} moved; redrive again to move the others",)
+                raise
             finally:
                 work.release()
             consumer.checkpoint()
@@ -409,7 +413,7 @@ class _Pass:
         if self._target is None:
             self.done += self._ack(self._selected)
         else:
-            self.done += self._move(self._selected, self._target)
+            self._move(self._selected, self._target)
         for item in [each for each in self._duplicates if each.id in self.too_large]:
             self._duplicates.remove(item)
             self._consumer._redrive_skip(item)
@@ -421,8 +425,8 @@ class _Pass:
         items.clear()
         return number
 
-    def _move(self, items: list[Item[Any]], to: _RedriveTarget) -> int:
-        moved, size = 0, _BATCH_SIZE
+    def _move(self, items: list[Item[Any]], to: _RedriveTarget) -> None:
+        size = _BATCH_SIZE
         while items:
             try:
                 number = self._consumer._redrive(tuple(items[:size]), to.queue, to.timeout)
@@ -432,9 +436,8 @@ class _Pass:
                     self._consumer._redrive_skip(items.pop(0))
                 size = 1  # Move the rest of the batch singly, to find the items that do not fit.
                 continue
-            moved += number
+            self.done += number
             del items[: number or 1]  # Zero means that the first item was corrupt.
-        return moved
 
     def release(self) -> None:
         """Leave the unprocessed items queued without counting a delivery attempt."""

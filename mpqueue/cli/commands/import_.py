@@ -6,11 +6,11 @@ import argparse
 import gc
 import itertools
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import mpqueue
+from mpqueue._core.stall import Stall
 from mpqueue._util import progress
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
@@ -24,7 +24,7 @@ from mpqueue.cli.support import (
     stdin_pipe,
 )
 from mpqueue.codecs.registry import lookup
-from mpqueue.exceptions import Full, LockTimeout, MpqueueError
+from mpqueue.exceptions import Full, LockTimeout, MpqueueError, NoSpace
 from mpqueue.reader import inspect
 
 EXAMPLES = """
@@ -38,8 +38,6 @@ BATCH = 1000
 """The number of items per flush when importing from another library's queue."""
 
 _POLL_S = 1.0
-_STALL_S = 10.0
-"""How long to wait for space if no consumer is freeing any. This allows for a consumer restart."""
 
 _REPEATED = ", so repeating this import would put items twice; resume it with --skip N instead"
 
@@ -70,6 +68,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="allow items from an encrypted queue to be stored in an unencrypted one",
     )
+    arguments.add_stall_timeout(parser)
     key_file.add_key_file(parser)
 
 
@@ -95,7 +94,7 @@ def run(args: argparse.Namespace) -> int:
         else:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
-        importer = _Importer(queue, args.skip, args.allow_plaintext, piped)
+        importer = _Importer(queue, args.skip, args.allow_plaintext, piped, args.stall_timeout)
         # The entries of a batch form no reference cycles, so garbage collection only wastes time.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
@@ -127,7 +126,12 @@ class _Importer:
     """
 
     def __init__(
-        self, queue: mpqueue.Queue[Any], skip: int, allow_plaintext: bool, piped: bool
+        self,
+        queue: mpqueue.Queue[Any],
+        skip: int,
+        allow_plaintext: bool,
+        piped: bool,
+        stall_timeout: float | None,
     ) -> None:
         self._queue = queue
         self._codec = queue.options.codec
@@ -138,6 +142,7 @@ class _Importer:
         self._ticket: int | None = None
         self._to_skip = skip
         self._piped = piped
+        self._stall_timeout = stall_timeout
         self.done = 0
         self._put = 0
         self._waited = self._exceeded = False
@@ -190,7 +195,7 @@ class _Importer:
                 continue
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
-            except (Full, LockTimeout, ValueError):
+            except (Full, LockTimeout, NoSpace, ValueError):
                 yield entry
                 continue
             self._record(seq, ticket)
@@ -297,26 +302,22 @@ class _Importer:
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing it. Return False if it was dropped as a duplicate.
 
-        If the queue is full, flush the earlier items and wait for space. Give up and raise after
-        _STALL_S seconds in which no consumer could free any.
+        If the queue is full, flush the earlier items, and wait for space as long as a consumer
+        makes progress.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
-        deadline = time.monotonic() + _STALL_S
+        stall = Stall(self._queue, self._stall_timeout)
         while True:
             try:
                 seq, ticket = claim(entry.body, entry.headers, _POLL_S, key, None, metadata)
                 break
+            except NoSpace:
+                output.report(f"the disk is full; free some space and {self._how_to_resume(entry)}")
+                raise
             except (Full, LockTimeout) as error:
                 self._flush()
-                if self._is_draining():
-                    deadline = time.monotonic() + _STALL_S
-                elif time.monotonic() >= deadline:
-                    remedy = f"resume with --skip {self.done}"
-                    if not self._is_repeatable(entry):
-                        remedy = (
-                            f"run `mpqueue get` again, or save other input in a file and {remedy}"
-                        )
-                    output.report(f"{self._stall_cause()}; {remedy}")
+                if cause := stall.cause():
+                    output.report(f"{cause}; {self._how_to_resume(entry)}")
                     raise
                 if not self._waited:
                     self._waited = True
@@ -333,17 +334,11 @@ class _Importer:
             self._ticket = ticket
         self._put += seq != 0
 
-    def _is_draining(self) -> bool:
-        stats = self._queue.stats()
-        return stats.consumer_attached and stats.depth > stats.delayed_items
-
-    def _stall_cause(self) -> str:
-        stats = self._queue.stats()
-        if stats.depth and stats.delayed_items >= stats.depth:
-            return "every item in the queue is delayed, so no space is freed until one is due"
-        if stats.consumer_attached:
-            return "the consumer has no items to remove"
-        return "no consumer is freeing space"
+    def _how_to_resume(self, entry: framing.Entry) -> str:
+        remedy = f"resume with --skip {self.done}"
+        if self._is_repeatable(entry):
+            return remedy
+        return f"run `mpqueue get` again, or save other input in a file and {remedy}"
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.

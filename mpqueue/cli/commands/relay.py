@@ -51,6 +51,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--until-empty", action="store_true", help="exit when no row is left, instead of waiting"
     )
+    arguments.add_stall_timeout(parser)
     arguments.add_wait(parser, "wait for another relay to exit")
 
 
@@ -70,7 +71,11 @@ def run(args: argparse.Namespace) -> int:
             raise exit_codes.UsageError(f"--table: {error}") from None
         with relay:
             try:
-                relay.run(interval=args.interval, until_empty=args.until_empty)
+                relay.run(
+                    interval=args.interval,
+                    until_empty=args.until_empty,
+                    stall_timeout=args.stall_timeout,
+                )
             finally:
                 output.report(
                     f"{relay.relayed} relayed, {relay.skipped} skipped, {relay.refused} refused"

@@ -267,6 +267,15 @@ def add_wait(
     add_time(parser, "--wait", f"how long to {what}", default="0s")
 
 
+def add_stall_timeout(parser: argparse.ArgumentParser) -> None:
+    """Add --stall-timeout to a subcommand that waits for space in a full queue."""
+    text = (
+        "give up if no item leaves the full queue for this long (default: 5m, or 10s if no "
+        "consumer can free space)"
+    )
+    add_time(parser, "--stall-timeout", text)
+
+
 def add_start(parser: argparse.ArgumentParser) -> None:
     """Add --from to a subcommand that reads items directly from the files."""
     text = "start at this sequence number (default: the oldest item)"

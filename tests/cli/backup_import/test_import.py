@@ -9,6 +9,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import sqlite3
 import struct
 import sys
@@ -21,6 +22,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue._core import stall
 from mpqueue._model import extension, layout
 from mpqueue.cli import main
 from mpqueue.cli.commands import import_
@@ -565,20 +567,25 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
     run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(import_, "_POLL_S", 0.001)
-    monkeypatch.setattr(import_, "_STALL_S", 0.0)
+    monkeypatch.setattr(stall, "NO_CONSUMER_S", 0.0)
     data = b"".join(b'{"body": "%d"}\n' % number for number in range(5))
     with mpqueue.Queue(spool, capacity=2) as queue:
         code, _, stderr = run("import", spool, stdin=data)
         assert (code, "resume with --skip 2\n" in stderr) == (6, True), stderr
         with queue.consumer() as consumer:
-            bodies, is_draining = [], import_._Importer._is_draining
+            code, _, stderr = run(
+                "import", spool, "--skip", 2, "--stall-timeout", "1ms", stdin=data
+            )
+            assert re.search("removed no item for .*; resume with --skip 2", stderr), stderr
+            assert code == 6
+            bodies, cause = [], stall.Stall.cause
 
-            def take_one(self: Any) -> bool:
-                result = is_draining(self)
+            def take_one(self: Any) -> str | None:
+                result = cause(self)
                 bodies.append(consumer.take().body)
                 return result
 
-            monkeypatch.setattr(import_._Importer, "_is_draining", take_one)
+            monkeypatch.setattr(stall.Stall, "cause", take_one)
             assert run("import", spool, "--skip", 2, stdin=data)[0] == 0
             assert bodies + [consumer.take().body for _ in range(2)] == [
                 b"0",
@@ -593,7 +600,7 @@ def test_import_says_that_a_full_queue_has_only_delayed_items(
     run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(import_, "_POLL_S", 0.001)
-    monkeypatch.setattr(import_, "_STALL_S", 0.0)
+    monkeypatch.setattr(stall, "NO_CONSUMER_S", 0.0)
     with mpqueue.Queue(spool, capacity=1) as queue, queue.consumer():
         queue.put(b"later", delay=3600)
         code, _, stderr = run("import", spool, stdin=b'{"body": "x"}\n')

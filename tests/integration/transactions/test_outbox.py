@@ -19,6 +19,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend
+from mpqueue._core import stall
 from mpqueue._sinks import database
 from mpqueue.inbox import Inbox
 from mpqueue.outbox import Outbox, Relay, TransactionError
@@ -188,6 +189,32 @@ def test_oversized_row_does_not_block_other_rows(
     rows = backend.admin.execute("SELECT refused FROM mpqueue_outbox ORDER BY id").fetchall()
     assert "max_item" in rows[0][0]
     assert "61,440" in rows[1][0]
+
+
+def test_relay_stops_when_nothing_frees_space(
+    sqlite: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Relay.step, "__defaults__", (0,))
+    monkeypatch.setattr(stall, "NO_CONSUMER_S", 0.0)
+    q = open_queue(durability="none", capacity=2)
+    writer = sqlite.connect()
+    box = Outbox(writer)
+    for number in range(5):
+        box.add(b"%d" % number)
+    writer.commit()
+    steps = iter(range(1000))
+    with Relay(sqlite.connect(), q) as relay:
+        with pytest.raises(mpqueue.Full, match=r"no consumer .*; 3 rows are left"):
+            relay.run(interval=0, stop=lambda: next(steps) < 0)
+        with q.consumer() as c:
+            with pytest.raises(mpqueue.Full, match="the consumer has removed no item"):
+                relay.run(  # Requeuing acks an item, but frees no space.
+                    interval=0.001,
+                    stall_timeout=0.005,
+                    stop=lambda: c.requeue(c.reserve()) or next(steps) < 0,
+                )
+            relay.run(interval=0, stop=lambda: c.take() and not relay.pending())
+        assert relay.relayed == 5
 
 
 def test_relay_resumes_when_a_full_queue_has_capacity(

@@ -460,3 +460,15 @@ def test_an_oversized_dead_letter_does_not_block_the_others(open_queue: OpenQueu
     assert [letter.id for letter in q.dead] == [ids[1], ids[3]]
     with q.consumer() as c:
         assert [item.body for item in c.drain(ack="on_read")] == [b"a", b"b", b"c"]
+
+
+def test_a_redrive_into_a_full_queue_reports_its_progress(spool: Path) -> None:
+    with mpqueue.Queue(spool, capacity=3) as q, q.consumer() as c:
+        q.put_many([b"x"] * 3)
+        for item in c.reserve_many(3):
+            item.dead_letter("bad")
+        q.put(b"new")
+        with pytest.raises(mpqueue.Full, match="2 dead letters were moved; redrive again"):
+            q.dead.redrive()
+        c.take()
+        assert (q.dead.redrive(), len(q), len(q.dead)) == (1, 3, 0)

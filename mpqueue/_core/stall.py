@@ -1,0 +1,57 @@
+"""Decide when a bulk producer should stop waiting for space in a full queue."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any
+
+from mpqueue._util.display import human_time
+
+if TYPE_CHECKING:
+    from mpqueue._core.queue import Queue
+    from mpqueue._model.stats import Stats
+
+NO_CONSUMER_S = 10.0
+"""The default time limit if no consumer can free space. It allows for a consumer restart."""
+NO_PROGRESS_S = 300.0
+"""The default time limit if a consumer has items but removes none. It allows for slow jobs."""
+
+
+class Stall:
+    """Watches a full queue for progress during one wait for space.
+
+    Args:
+        queue: The full queue.
+        timeout: The seconds to wait while no item leaves the queue, or None for the defaults.
+    """
+
+    def __init__(self, queue: Queue[Any], timeout: float | None) -> None:
+        self._queue = queue
+        self._timeout = timeout
+        self._removed: int | None = None
+        self._removed_at = self._consumable_at = 0.0
+
+    def cause(self) -> str | None:
+        """Return the reason to give up, or None to keep waiting. Call this after each refusal."""
+        stats, now = self._queue.stats(), time.monotonic()
+        removed = stats.items_settled - stats.items_moved  # A move frees no space.
+        if removed != self._removed:
+            self._removed, self._removed_at, self._consumable_at = removed, now, now
+        if obstacle := _obstacle(stats):
+            if self._timeout is None and now - self._consumable_at >= NO_CONSUMER_S:
+                return obstacle
+        else:
+            self._consumable_at = now
+        limit = NO_PROGRESS_S if self._timeout is None else self._timeout
+        if now - self._removed_at < limit:
+            return None
+        return obstacle or f"the consumer has removed no item for {human_time(limit)}"
+
+
+def _obstacle(stats: Stats) -> str | None:
+    """Return the reason why no consumer can free space now, or None if one can."""
+    if stats.depth and stats.delayed_items >= stats.depth:
+        return "every item in the queue is delayed, so no space is freed until one is due"
+    if not stats.consumer_attached:
+        return "no consumer is freeing space"
+    return None if stats.depth else "the consumer has no items to remove"
