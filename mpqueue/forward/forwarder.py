@@ -294,12 +294,12 @@ class Forwarder:
         consumer, (items, records) = feed.consumer, batch
         if done := reconciler.count_stored(records):
             self.skipped += done
-            consumer.ack_up_to(items[done - 1].seq + 1)
+            consumer.ack_many(items[:done])
         while done < len(items):
             if accepted := self._write(reconciler, records[done:] if done else records):
                 self.sent += accepted
+                consumer.ack_many(items[done : done + accepted])
                 done += accepted
-                consumer.ack_up_to(items[done - 1].seq + 1)
             else:
                 reconciler.withdraw(records[done].offset)
                 self._reject(feed, reconciler, items[done])
