@@ -4,7 +4,10 @@ Both send 256-byte items in batches of 512 and wait for each batch to be confirm
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
 queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
-alone and then replicated.
+alone and then replicated. Neither time includes creating the tables or the stream. Only the
+forwarder's time includes connecting.
+
+A run takes less than two minutes on an idle machine.
 """
 
 from __future__ import annotations
@@ -15,7 +18,6 @@ import shutil
 import sys
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -48,6 +50,7 @@ class _Forward(systems.System):
                 queue.put_many(batch)
             sink = forward.open_sink(self._url, create=True)
             forwarder = forward.Forwarder(queue, sink, batch=BATCH)
+            forwarder.check()  # Creates the PostgreSQL tables.
             yield
             forwarder.run(once=True)
             yield
@@ -203,8 +206,7 @@ def _servers() -> Generator[Contenders, None, None]:
 
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Measure each broker, using longer runs to amortize connecting and checking the offset."""
-    options = replace(options, seconds=4 * options.seconds)
+    """Measure each broker."""
     sys.path += [str(TESTS / "support"), str(TESTS / "integration/forward")]
     reports = []
     with contextlib.closing(_servers()) as servers:
@@ -220,5 +222,18 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     return reports
 
 
+def main() -> None:
+    """Run the benchmark, and optionally store its results."""
+    parser = harness.argument_parser(__doc__)
+    parser.set_defaults(rounds=5, seconds=1.0)
+    parser.add_argument("--publish", action="store_true", help="write results/forwarding.{json,md}")
+    arguments = parser.parse_args()
+    data = harness.run(arguments, measure)
+    if arguments.publish:
+        harness.write_json(harness.RESULTS / "forwarding.json", data)
+        summary = harness.as_markdown(data, "forwarding.py --publish")
+        (harness.RESULTS / "forwarding.md").write_text(summary)
+
+
 if __name__ == "__main__":
-    harness.main(__doc__, measure)
+    main()
