@@ -7,7 +7,10 @@ queue.
 from __future__ import annotations
 
 import secrets
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +20,7 @@ import mpqueue
 from brokers import Postgres, Redis
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
+from mpqueue._sinks import database
 from mpqueue.cli import main
 from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
 
@@ -305,6 +309,26 @@ def schema(
         client.execute(f"CREATE SCHEMA of_{q.uuid}; SET search_path = of_{q.uuid}")
         forward_once(url, "--create")
         yield q, url, client
+
+
+def test_two_forwarders_can_create_the_postgres_tables_at_once(
+    schema: Schema, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def begin_together(self: database.Postgres) -> Any:
+        barrier.wait(60)  # Both forwarders have found that the table is missing.
+        return transaction(self)
+
+    def connect(name: str) -> None:
+        with closing(open_sink(url, create=True, timeout=60)) as sink:
+            sink.open(Source(secrets.token_hex(16), name, "host", None))
+
+    _, url, client = schema
+    client.execute("DROP TABLE mpq_source")
+    barrier, transaction = threading.Barrier(2), database.Postgres.transaction
+    monkeypatch.setattr(database.Postgres, "transaction", begin_together)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(connect, "ab"))
+    assert sorted(client.execute("SELECT name FROM mpq_source")) == [("a",), ("b",)]
 
 
 @pytest.mark.parametrize(
