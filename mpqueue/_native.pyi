@@ -44,7 +44,13 @@ def xxh64(data: Buffer, seed: int = 0, /) -> int: ...
 @disjoint_base
 class FastTasks:
     def _open_fast_path(
-        self, consumer: Consumer[Any], thread: int, caller: CodeType, nowait: CodeType, /
+        self,
+        consumer: Consumer[Any],
+        thread: int,
+        caller: CodeType,
+        finisher: CodeType,
+        nowait: CodeType,
+        /,
     ) -> None: ...
     def _close_fast_path(self) -> tuple[int, int, int, Item[Any] | None] | None: ...
 

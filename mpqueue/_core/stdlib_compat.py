@@ -151,11 +151,11 @@ class StdlibMixin(Generic[T]):
 
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
-        A call in a `finally` block does not ack while an exception propagates, but join() on this
-        handle still treats the item as finished. After an ordinary exception, the item is
-        dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it is delivered again
-        to the next consumer. It is delivered again sooner if its lease expires, if it keeps the
-        queue full, or once 32,768 such items have accumulated.
+        A call in a `finally` block or a future's done callback does not ack work that failed, but
+        join() on this handle still treats the item as finished. After an ordinary exception, the
+        item is dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it is
+        delivered again to the next consumer. It is delivered again sooner if its lease expires, if
+        it keeps the queue full, or once 32,768 such items have accumulated.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted
@@ -166,7 +166,8 @@ class StdlibMixin(Generic[T]):
             ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
                 `value` is omitted, this thread's last get() raised an exception, and only other
                 threads have unfinished items.
-            UnsettledItem: A generator yields between get() and this call. Nothing was acked.
+            UnsettledItem: A generator can yield between get() and this call, or a caught
+                KeyboardInterrupt would go unnoticed. Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """

@@ -19,7 +19,6 @@ this module. Call _leave_fast_path() before using the counters or the tracked it
 from __future__ import annotations
 
 import atexit
-import inspect
 import math
 import os
 import sys
@@ -29,17 +28,19 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import get_ident
-from types import CodeType, FrameType
+from traceback import walk_stack
+from types import CodeType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
+from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks
-from mpqueue._util import log
+from mpqueue._util import call_stack, log
+from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
-from mpqueue._util.yield_check import refuse_task_done
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
 
 if TYPE_CHECKING:
@@ -56,16 +57,12 @@ PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
 
-_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 NOT_ITS_OWN = (
     "task_done() called too many times: the last get() in this thread raised an exception, and "
     "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
     "get() has returned, or call task_done(value) to finish an item that another thread got"
 )
-# The packages that can run unrelated calls, one after another, in the same thread.
-_RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio"}
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -77,37 +74,9 @@ def warn_at_exit() -> None:
         tasks.warn_unacked()
 
 
-def _caller() -> FrameType | None:
-    """Return the frame that called the queue's get(), get_nowait() or task_done()."""
-    try:
-        frame = sys._getframe(3)
-    except ValueError:  # The method is the target of a thread that C code started.
-        return None
-    return frame.f_back if frame.f_code.co_name == "get_nowait" else frame
-
-
 def _application_stack() -> set[CodeType]:
     """Return the application's functions that are running in this thread."""
-    found = set()
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS:
-            found.add(frame.f_code)
-        frame = frame.f_back
-    return found
-
-
-def _ends_work(error: BaseException, step: int) -> bool:
-    """Count a get() or task_done() made during `error`, and return whether its work failed.
-
-    `step` is +1 for get() and -1 for task_done(), and the total is stored on the exception. An
-    exception handler may get and finish items itself, for example to drain the queue. The result is
-    therefore True only for a task_done() that matches no get() made during the same exception,
-    which means that the exception cut its work short.
-    """
-    balance: int = vars(error).get("_mpqueue_gets", 0) + step
-    vars(error)["_mpqueue_gets"] = max(balance, 0)
-    return balance < 0
+    return {frame.f_code for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}
 
 
 @dataclass(slots=True, eq=False)
@@ -216,8 +185,7 @@ class Tasks(FastTasks):
         # at that time.
         self._workers: dict[int, int] = {}
         self._handed_off = False  # Whether items are finished by threads that did not get them.
-        # The bytecode offsets at which each generator function has called get().
-        self._generator_gets: dict[CodeType, frozenset[int]] = {}
+        self._flow = TaskFlow()
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
@@ -285,12 +253,11 @@ class Tasks(FastTasks):
             self._ack_in_get(item)
             self._workers[thread] = self.delivered
             return value
-        if (found := unwinding.current()) is not None:
-            _ends_work(found.error, +1)
-        if (caller := _caller()) and caller.f_code.co_flags & _GENERATOR:
-            known = self._generator_gets.get(caller.f_code, frozenset())
-            self._generator_gets[caller.f_code] = known | {caller.f_lasti}
-        self._last_caller = caller.f_code if caller else None
+        stack = call_stack.capture(2)
+        if (found := unwinding.current(stack)) is not None:
+            found.count(+1)
+        self._flow.record_get(stack.frames)
+        self._last_caller = stack.caller
         self._track(item)
         return value
 
@@ -322,17 +289,18 @@ class Tasks(FastTasks):
             self._index_sole()
             self._index(_Delivery(item, thread, number))
 
-    def _enter_fast_path(self) -> None:
+    def _enter_fast_path(self, stack: call_stack.Stack) -> None:
         """Let the C code handle this thread's next get() and task_done(), if that is safe.
 
-        It is safe if no item is unfinished or interrupted, get() was never called in a generator,
-        and this thread's last get() succeeded. The caller must hold the lock, and must have called
-        _merge_fast_path().
+        `stack` belongs to a task_done() call that finished the only item and needed no checks. The
+        caller must hold the lock, and must have called _merge_fast_path().
         """
-        if self._count or self._interrupted or self._generator_gets:
+        getter, finisher = self._last_caller, stack.caller
+        # An executor's thread may run the next task_done() for a coroutine that has failed.
+        if self._interrupted or (stack.awaited and getter is not finisher):
             return
-        if self._nowait and self._last_caller and self._this_thread.failed_get is None:
-            self._open_fast_path(self.consumer, get_ident(), self._last_caller, self._nowait)
+        if self._nowait and getter and finisher and self._this_thread.failed_get is None:
+            self._open_fast_path(self.consumer, get_ident(), getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
         if self._nowait and not self._count:  # The fast path is closed while _count is nonzero.
@@ -363,7 +331,7 @@ class Tasks(FastTasks):
         self._leave_fast_path()
         self._workers.pop(get_ident(), None)
         # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
-        in_loop = unwinding.running_loop() is not None
+        in_loop = call_stack.running_loop() is not None
         self._this_thread.failed_get = None if in_loop else _application_stack()
 
     def _follows_failed_get(self) -> bool:
@@ -430,9 +398,12 @@ class Tasks(FastTasks):
         An item whose work raised an exception is dead-lettered instead, and one whose work was
         interrupted stays unacked.
         """
-        if self._generator_gets and (caller := _caller()):
-            refuse_task_done(caller, self._generator_gets.get(caller.f_code, frozenset()))
-        found = unwinding.current()
+        stack = call_stack.capture(2)
+        in_callback, found = unwinding.done_callback(stack)
+        found = found or unwinding.current(stack)
+        verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
+        if verdict is Verdict.INTERRUPTED:
+            found = unwinding.interruption()
         with self._lock:
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
@@ -440,7 +411,8 @@ class Tasks(FastTasks):
             if sole and simple and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
-                self._enter_fast_path()
+                if verdict is Verdict.PLAIN and not in_callback:
+                    self._enter_fast_path(stack)
             else:
                 items, failed = self._finish(value, found)
             if thread not in self._workers:
@@ -465,10 +437,10 @@ class Tasks(FastTasks):
         self._index_sole()
         if value is ... and self._follows_failed_get():
             raise ValueError(NOT_ITS_OWN)
-        if found is None or not _ends_work(found.error, -1):
+        if found is None or not found.count(-1):
             call = _Call(get_ident(), self.delivered, None)
-        elif isinstance(found.error, Exception):
-            call = _Call(found.thread, self.delivered, type(found.error).__name__)
+        elif issubclass(found.kind, Exception):
+            call = _Call(found.thread, self.delivered, found.kind.__name__)
         else:
             call = _Call(found.thread, self.delivered, None, interrupted=True)
         items, failed, calls = [], {}, self._deferred_calls

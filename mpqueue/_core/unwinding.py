@@ -3,25 +3,40 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar
+from itertools import takewhile
 from threading import get_ident
 from types import CodeType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
+from mpqueue._util.call_stack import Stack, is_application, running_loop
 from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
+_CALLBACK_RUNNERS = {"Future._invoke_callbacks", "Future.add_done_callback"}
 
 
 class Unwinding(NamedTuple):
-    """A propagating exception, and the thread in which it was raised."""
+    """An exception that is ending the caller's work, and the thread in which it was raised."""
 
-    error: BaseException
+    kind: type[BaseException]
     thread: int
+    notes: dict[str, Any]  # Shared by all calls that are made during the same exception.
+
+    def count(self, step: int) -> bool:
+        """Count a get() (+1) or task_done() (-1), and return whether its work was cut short.
+
+        An exception handler may get and finish items itself, for example to drain the queue. The
+        result is True only for a task_done() that matches no get() during the same exception.
+        """
+        balance: int = self.notes.get("_mpqueue_gets", 0) + step
+        self.notes["_mpqueue_gets"] = max(balance, 0)
+        return balance < 0
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
@@ -31,26 +46,55 @@ _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDi
 _canceled_task: ContextVar[ref[Any] | None] = ContextVar("mpqueue_canceled_task", default=None)
 
 
-def current() -> Unwinding | None:
+def current(stack: Stack | None = None) -> Unwinding | None:
     """Return the exception that is ending the caller's work, if any.
 
     An exit or a cancellation always counts. An ordinary exception counts only if it will propagate,
     because an `except` block may finish the work. For example, `except Empty:` may write a batch.
+    With `stack`, the exception of a coroutine that awaits this thread also counts.
     """
-    error = sys.exception()
-    if error is None:
-        return _forwarded.get() or _cancellation()
-    if isinstance(error, Exception) and (traceback := error.__traceback__):
-        frame = traceback.tb_frame  # The frame that is handling the exception.
-        if not _propagates(frame.f_code, frame.f_lasti):
-            return _forwarded.get() or _cancellation()
-    return Unwinding(error, get_ident())
+    for error in (sys.exception(), stack.error if stack else None):
+        if error is None:
+            continue
+        if isinstance(error, Exception) and (traceback := error.__traceback__):
+            frame = traceback.tb_frame  # The frame that is handling the exception.
+            if not _propagates(frame.f_code, frame.f_lasti):
+                continue
+        return Unwinding(type(error), get_ident(), vars(error))
+    return _forwarded.get() or _cancellation()
 
 
-def running_loop() -> Any:
-    """Return the event loop that is running in this thread, or None, without importing asyncio."""
-    asyncio: Any = sys.modules.get("asyncio")
-    return asyncio._get_running_loop() if hasattr(asyncio, "current_task") else None
+def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
+    """Return whether the caller is a future's done callback, and how the future failed, if it did.
+
+    A callback that asks for the future's result or exception handles a failure, like an `except`
+    block. A cancellation always counts.
+    """
+    for frame in stack.frames:
+        if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
+            break
+    else:  # An event loop runs callbacks outside any task.
+        loop = running_loop()
+        if loop is None or sys.modules["asyncio"].current_task(loop) is not None:
+            return False, None
+    handled = False
+    for frame in takewhile(is_application, stack.frames):
+        handled |= not {"result", "exception"}.isdisjoint(frame.f_code.co_names)
+        names, rest, _, values = inspect.getargvalues(frame)
+        arguments: list[Any] = [*map(values.get, names), *values.get(rest or "", ())]
+        for future in arguments:
+            if hasattr(type(future), "add_done_callback") and future.done():
+                if future.cancelled():
+                    return True, interruption()
+                # Calling exception() would stop asyncio from logging an unretrieved exception.
+                if (error := getattr(future, "_exception", None)) is not None and not handled:
+                    return True, Unwinding(type(error), get_ident(), {})
+    return True, None
+
+
+def interruption() -> Unwinding:
+    """Describe a cancellation or a Ctrl-C whose exception object is not available."""
+    return Unwinding(BaseException, get_ident(), {})
 
 
 def _cancellation() -> Unwinding | None:
@@ -67,12 +111,12 @@ def _cancellation() -> Unwinding | None:
     asyncio: Any = sys.modules["asyncio"]
     task = asyncio.current_task(loop)
     if task is None:
-        return Unwinding(asyncio.CancelledError(), get_ident()) if is_shutdown(None) else None
+        return interruption() if is_shutdown(None) else None
     if not (requests := task.cancelling()):
         return None
     known, found = _cancellations.get(task, (0, None))
     if requests > known:
-        found = Unwinding(asyncio.CancelledError(), get_ident())
+        found = interruption()
         _cancellations[task] = requests, found
         _canceled_task.set(ref(task))
         # If the task continues after its next suspension, it has recovered from the cancellation.
@@ -88,18 +132,9 @@ def _propagates(code: CodeType, offset: int) -> bool:
     POP_EXCEPT, unless it always raises.
     """
     flow = ControlFlow(code)
-    pending, seen, handled = [flow.at(offset)], set(), False
-    while pending:
-        offset = pending.pop()
-        name = flow.instructions[offset].opname
-        if name == "RERAISE":
-            return True
-        if name == "POP_EXCEPT":
-            handled = True
-        elif offset not in seen:
-            seen.add(offset)
-            pending += flow.successors(offset)
-    return not handled
+    exits = {at for at, each in flow.instructions.items() if each.opname == "POP_EXCEPT"}
+    names = {flow.instructions[at].opname for at in flow.reachable([flow.at(offset)], exits)}
+    return "RERAISE" in names or "POP_EXCEPT" not in names
 
 
 class _Forwarding:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import dis
+from collections.abc import Container, Iterable
 from types import CodeType
 
 _NO_FALL_THROUGH = (
@@ -16,12 +17,21 @@ class ControlFlow:
     """The instructions of a code object by offset, and the order in which they can run."""
 
     def __init__(self, code: CodeType) -> None:
-        self.instructions = {each.offset: each for each in dis.get_instructions(code)}
+        bytecode = dis.Bytecode(code)
+        self.instructions = {each.offset: each for each in bytecode}
+        entries = bytecode.exception_entries  # type: ignore[attr-defined]
+        self.handlers: set[int] = {entry.target for entry in entries}
         self._offsets = list(self.instructions)
 
     def at(self, offset: int) -> int:
-        """Return the offset of the instruction that contains `offset`, such as `f_lasti`."""
-        return self._offsets[bisect.bisect_right(self._offsets, offset) - 1]
+        """Return the offset of the instruction that contains `offset`, such as `f_lasti`.
+
+        An `await` or `yield from` is represented by its SEND instruction, which always runs.
+        """
+        index = bisect.bisect_right(self._offsets, offset)
+        nearest = self._offsets[max(index - 3, 0) : index]
+        sends = (each for each in nearest if self.instructions[each].opname == "SEND")
+        return next(sends, nearest[-1])
 
     def successors(self, offset: int) -> list[int]:
         """Return the offsets that can run after this instruction, unless it raises."""
@@ -30,4 +40,44 @@ class ControlFlow:
         if not instruction.opname.startswith(_NO_FALL_THROUGH):
             following = bisect.bisect_right(self._offsets, offset)
             found += self._offsets[following : following + 1]
+        return found
+
+    def reachable(self, starts: Iterable[int], stops: Container[int] = ()) -> set[int]:
+        """Return the offsets that can run after one of `starts`, up to and including `stops`."""
+        pending, found = list(starts), set[int]()
+        while pending:
+            new = set(self.successors(pending.pop())) - found
+            found |= new
+            pending += [offset for offset in new if offset not in stops]
+        return found
+
+    def copies(self, offset: int) -> set[int]:
+        """Return the offsets of all instructions that were compiled from the same source."""
+        this = self.instructions[offset]
+        same = (each for each in self.instructions.values() if each.positions == this.positions)
+        return {each.offset for each in same if each.opname == this.opname}
+
+    def yields_constant(self, resume: int) -> bool:
+        """Return whether the `yield` before the RESUME instruction at `resume` has a constant."""
+        before = (self.instructions[each] for each in reversed(self._offsets) if each < resume)
+        for each in before:
+            if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):
+                return each.opname == "LOAD_CONST"
+            if each.is_jump_target:  # The value is a conditional expression.
+                break
+        return False
+
+    def except_clauses(self, name: str) -> set[int]:
+        """Return an offset at the start of each `except` clause that lists the exception `name`."""
+        found, listed, tested = set(), False, False
+        for each in self.instructions.values():
+            if each.opname == "CHECK_EXC_MATCH":
+                tested = listed
+            elif tested and each.opname.startswith(("POP_TOP", "STORE_")):
+                found.add(each.offset)
+                tested = False
+            if each.opname.startswith(("LOAD_", "BUILD_TUPLE", "EXTENDED_ARG")):
+                listed = listed or each.argval == name
+            else:
+                listed = False
         return found

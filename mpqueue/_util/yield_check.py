@@ -4,8 +4,6 @@ A generator that yields inside `with item:` leaves the block when its caller ask
 value. That request does not prove that the previous value was processed: `list()`, `batched()` and
 worker pools all read ahead. Generators that implement a context manager are safe, because they are
 resumed only when the caller's own block ends. PEP 789 describes the same problem for cancel scopes.
-
-The same applies to a generator that yields between get() and task_done().
 """
 
 from __future__ import annotations
@@ -15,11 +13,9 @@ import sys
 from functools import lru_cache
 from types import CodeType, FrameType
 
-from mpqueue._util.control_flow import ControlFlow
 from mpqueue.exceptions import UnsettledItem
 
 _ENTER = ("__enter__", "__aenter__")
-_EXIT = ("__exit__", "__aexit__")
 # The instructions between the call to __aenter__ and the body of an `async with` block.
 _AWAIT = ("SEND", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND")
 
@@ -73,47 +69,11 @@ def _block_yields(code: CodeType, offset: int) -> bool | None:
     block = next((target for target in handlers(body.offset) if target in exits), None)
     if block is None:
         return None
-    return any(block in handlers(each.offset) for each in bytecode if _follows_yield(each))
+    return any(block in handlers(each.offset) for each in bytecode if follows_yield(each))
 
 
-def _follows_yield(instruction: dis.Instruction) -> bool:
+def follows_yield(instruction: dis.Instruction) -> bool:
+    """Return whether a generator continues at this instruction after it has yielded."""
     # The low bits of RESUME's argument are 1 after `yield`, 2 after `yield from` and 3 after
     # `await`. See the documentation of the dis module.
     return instruction.opname == "RESUME" and (instruction.arg or 0) & 3 in (1, 2)
-
-
-def refuse_task_done(frame: FrameType, gets: frozenset[int]) -> None:
-    """Raise UnsettledItem if a generator can yield between get() and this task_done() call.
-
-    Args:
-        frame: The generator's frame, which is calling task_done().
-        gets: The offsets at which the generator has called get().
-    """
-    code, caller = frame.f_code, frame.f_back
-    if caller is not None and caller.f_code.co_name in _EXIT:
-        return
-    if _yields_between(code, gets, frame.f_lasti):
-        raise UnsettledItem(
-            f"{code.co_qualname}() can yield between get() and the task_done() call at "
-            f"{code.co_filename}:{frame.f_lineno}, which would ack as soon as the next value is "
-            "requested, even if the previous one has not been processed. Nothing was acked. Call "
-            "task_done() in the code that processes the value"
-        )
-
-
-@lru_cache(maxsize=128)
-def _yields_between(code: CodeType, starts: frozenset[int], end: int) -> bool:
-    """Return whether some path from one of `starts` to `end` has a yield and no other start."""
-    flow = ControlFlow(code)
-    first, last = {flow.at(start) for start in starts}, flow.at(end)
-    pending = [(each, False) for start in first for each in flow.successors(start)]
-    seen = set()
-    while pending:
-        offset, yielded = state = pending.pop()
-        if offset == last and yielded:
-            return True
-        if state not in seen and offset != last and offset not in first:
-            seen.add(state)
-            yielded = yielded or _follows_yield(flow.instructions[offset])
-            pending += [(each, yielded) for each in flow.successors(offset)]
-    return False

@@ -1,9 +1,9 @@
 /* fast_tasks.c - Run get() and task_done() in C while one thread handles one item at a time.
  *
  * mpqueue/_core/tasks.py is the general path and contains all of the rules. When a thread finishes
- * its only item, tasks.py opens the fast path for that thread and for the function that called
- * get(). Every call that the fast path does not recognize goes to the general path, which first
- * closes the fast path and takes over its item and counters.
+ * its only item, tasks.py opens the fast path for that thread and for the functions that called
+ * get() and task_done(). Every call that the fast path does not recognize goes to the general path,
+ * which first closes the fast path and takes over its item and counters.
  *
  * I1. While the fast path is open, `item` is the only unfinished item from get(), if there is one.
  * I2. The fast path acks only in the thread that got the item, and only while that thread is
@@ -13,7 +13,7 @@
 struct tasks_object {
     PyObject_HEAD struct consumer_object *consumer; /* NULL while the fast path is closed */
     struct state *state; /* NULL until the fast path is first opened */
-    PyObject *caller; /* the code object that may call get(), which is not a generator's */
+    PyObject *caller, *finisher; /* the code objects that may call get() and task_done() */
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long thread;
@@ -195,8 +195,10 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     struct queue_object *queue = (struct queue_object *)object;
     if (kwnames || nargs > 1 || is_handling_exception() || may_run_loop(queue->state))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
+    PyFrameObject *frame = PyEval_GetFrame(); /* This can run the garbage collector. */
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
-    if (!is_open_here(tasks) || !tasks->item || (nargs && args[0] != tasks->value))
+    if (!is_open_here(tasks) || !tasks->item || (nargs && args[0] != tasks->value) || !frame ||
+        !frame_has_code(frame, tasks->finisher))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
     PyObject *item = tasks->item, *value = tasks->value;
     tasks->item = tasks->value = NULL;
@@ -215,14 +217,15 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
 {
     struct tasks_object *self = (struct tasks_object *)object;
     struct state *state = self->state ? self->state : (self->state = state_of(Py_TYPE(object)));
-    PyObject *consumer, *caller, *nowait;
+    PyObject *consumer, *caller, *finisher, *nowait;
     unsigned long thread;
-    if (!state || !PyArg_ParseTuple(args, "O!kOO:_open_fast_path", state->consumer_type, &consumer,
-                                    &thread, &caller, &nowait))
+    if (!state || !PyArg_ParseTuple(args, "O!kOOO:_open_fast_path", state->consumer_type, &consumer,
+                                    &thread, &caller, &finisher, &nowait))
         return NULL;
     /* gevent replaces threading.get_ident() with a function that identifies greenlets. */
     if (thread == PyThread_get_thread_ident() && !self->consumer) {
         field_replace(&self->caller, Py_NewRef(caller));
+        field_replace(&self->finisher, Py_NewRef(finisher));
         field_replace(&self->nowait, Py_NewRef(nowait));
         self->thread = thread;
         self->pid = current_pid();
@@ -264,6 +267,7 @@ static int tasks_clear(PyObject *object)
     Py_CLEAR(self->item);
     Py_CLEAR(self->value);
     Py_CLEAR(self->caller);
+    Py_CLEAR(self->finisher);
     Py_CLEAR(self->nowait);
     return 0;
 }
@@ -277,8 +281,9 @@ static void tasks_dealloc(PyObject *object)
 
 static PyMethodDef tasks_methods[] = {
     {"_open_fast_path", tasks_open, METH_VARARGS,
-     "_open_fast_path($self, consumer, thread, caller, nowait, /)\n--\n\n"
-     "Open the fast path for this thread. `caller` may call get() directly or through `nowait`."},
+     "_open_fast_path($self, consumer, thread, caller, finisher, nowait, /)\n--\n\n"
+     "Open the fast path for this thread. `caller` may call get() directly or through `nowait`,\n"
+     "and `finisher` may call task_done()."},
     {"_close_fast_path", tasks_close, METH_NOARGS,
      "_close_fast_path($self, /)\n--\n\n"
      "Close the fast path. If it was used, return (thread, delivered, finished, item or None)."},

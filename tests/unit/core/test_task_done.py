@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
 import pickle
 import random
@@ -45,6 +46,17 @@ def opener(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
 def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_tasks, "STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(_tasks, "SLOW_WARN_SECONDS", 0)
+
+
+@pytest.fixture(autouse=True)
+def _no_timed_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make get() pause only after a number of items, however slowly the test runs."""
+    monkeypatch.setattr(_tasks, "PAUSE_AFTER_SECONDS", math.inf)
+
+
+def expire_lease(q: Any) -> None:
+    """End the lease of the only unfinished item."""
+    q._tasks[os.getpid()]._sole[0].extend_lease(1e-6)
 
 
 def jobs(count: int) -> list[bytes]:
@@ -602,13 +614,14 @@ def test_a_slow_job_in_an_executor_is_not_an_error(opener: Open) -> None:
 
 @pytest.mark.parametrize("same_thread", [False, True])
 def test_a_redelivered_interned_value(opener: Open, same_thread: bool) -> None:
-    with opener(codec="json", lease_timeout=0.5) as q, ThreadPoolExecutor(1) as other:
+    with opener(codec="json", lease_timeout=3600) as q, ThreadPoolExecutor(1) as other:
         q.put(1)
+        q.get() if same_thread else other.submit(q.get).result()
+        expire_lease(q)
+        q.get()
         if same_thread:
-            q.get(), q.get()
             q.task_done(1)
         else:
-            other.submit(q.get).result(), q.get()
             assert isinstance(other.submit(q.task_done, 1).exception(), mpqueue.StaleItem)
         q.task_done(1)
         assert len(q) == 0

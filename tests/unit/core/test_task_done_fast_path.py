@@ -196,18 +196,22 @@ def test_both_paths_agree(tmp_path: Path, codec: str | None, count: int) -> None
             assert _run(fast, threads, seed) == _run(general, threads, seed), f"seed {seed}"
 
 
+@pytest.mark.parametrize("finish", [Program.done, Program.done_value])
 @pytest.mark.parametrize("nowait", [False, True])
-def test_one_item_at_a_time_stays_on_the_fast_path(open_queue: OpenQueue, nowait: bool) -> None:
+def test_one_item_at_a_time_stays_on_the_fast_path(
+    open_queue: OpenQueue, nowait: bool, finish: Any
+) -> None:
     q, called = open_queue(durability="none"), set()
     q.put_many([b"job"] * 4)
     program = Program(q)
-    program.cycle()
+    program.get()
+    finish(program)
     previous = sys.getprofile()
     sys.setprofile(lambda frame, *_: called.add(frame.f_globals["__name__"]))
     try:
-        for finish in (program.done, program.done_value):
+        for _ in range(2):
             program.get(nowait)
-            finish()
+            finish(program)
     finally:
         sys.setprofile(previous)
     assert len(q) == 1 and Tasks.__module__ not in called

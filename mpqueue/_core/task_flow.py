@@ -1,0 +1,120 @@
+"""Check what can happen in the application's functions between get() and task_done().
+
+Two events let a function reach task_done() although the item has not been processed:
+
+- A generator yields the value, or `__next__()` returns it. The caller may request the next value
+  before it has processed this one, as explained in `mpqueue._util.yield_check`.
+- An `except KeyboardInterrupt` clause ends the work, and a `finally` clause then calls task_done().
+
+Neither event leaves a trace at run time. Each get() therefore records the position of the functions
+on its stack, and task_done() searches their bytecode for a path from those positions to its own.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import threading
+from functools import lru_cache
+from types import CodeType, FrameType
+
+from mpqueue._util.control_flow import ControlFlow
+from mpqueue._util.yield_check import follows_yield
+from mpqueue.exceptions import UnsettledItem
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_NEXT = ("__next__", "__anext__")
+_EXIT = ("__exit__", "__aexit__")
+
+
+class Verdict(enum.IntEnum):
+    """What the bytecode says about a task_done() call, in increasing order of severity."""
+
+    PLAIN = 0  # The item is finished, and later calls from the same function need no check.
+    FINISHED = 1  # The item is finished.
+    INTERRUPTED = 2  # The call can be reached only by catching KeyboardInterrupt.
+    MAY_BE_INTERRUPTED = 3
+    YIELDS = 4
+
+
+_PROBLEMS = {
+    Verdict.YIELDS: (
+        "can yield between get() and the task_done() call at {}, which would ack as soon as the "
+        "next value is requested, even if the previous one has not been processed. Nothing was "
+        "acked. Call task_done() in the code that processes the value"
+    ),
+    Verdict.MAY_BE_INTERRUPTED: (
+        "can catch KeyboardInterrupt between get() and the task_done() call at {}, which would "
+        "ack the interrupted item. Nothing was acked. End the `except` clause with `break`, "
+        "`return` or `raise`, or move it outside the `try` statement that calls task_done()"
+    ),
+}
+
+
+def _is_relevant(code: CodeType) -> bool:
+    flags, name = code.co_flags, code.co_name
+    return bool(flags & _GENERATOR) or name in _NEXT or "KeyboardInterrupt" in code.co_names
+
+
+class TaskFlow:
+    """The positions at which the application's functions have called get() on one queue."""
+
+    def __init__(self) -> None:
+        self._gets: dict[CodeType, frozenset[int]] = {}
+
+    def record_get(self, frames: list[FrameType]) -> None:
+        """Record the stack of a get() call."""
+        for frame in frames:
+            if _is_relevant(code := frame.f_code):
+                self._gets[code] = self._gets.get(code, frozenset()) | {frame.f_lasti}
+
+    def check_done(self, frames: list[FrameType]) -> Verdict:
+        """Check the stack of a task_done() call. Raise UnsettledItem if the call is ambiguous."""
+        worst = Verdict.PLAIN
+        for index, frame in enumerate(frames):
+            if not _is_relevant(code := frame.f_code):
+                continue
+            verdict = _judge(code, self._gets.get(code, frozenset()), frame.f_lasti)
+            if verdict is Verdict.YIELDS:
+                # A context manager is resumed only when its caller's block has ended.
+                harmless = any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2])
+            else:  # Only the main thread receives KeyboardInterrupt.
+                elsewhere = threading.current_thread() is not threading.main_thread()
+                harmless = verdict is Verdict.MAY_BE_INTERRUPTED and elsewhere
+            if verdict in _PROBLEMS and not harmless:
+                problem = _PROBLEMS[verdict].format(f"{code.co_filename}:{frame.f_lineno}")
+                raise UnsettledItem(f"{code.co_qualname}() {problem}")
+            worst = max(worst, Verdict.FINISHED if harmless else verdict)
+        return worst
+
+
+@lru_cache(maxsize=256)
+def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
+    """Judge the task_done() call that the instruction at `offset` makes, directly or not."""
+    flow = ControlFlow(code)
+    done, gets = flow.at(offset), {flow.at(each) for each in known_gets}
+    if done in gets:  # One call gets the item and finishes it.
+        return Verdict.PLAIN
+    if code.co_name in _NEXT:
+        return Verdict.YIELDS if gets and done < min(gets) else Verdict.FINISHED
+    # Yielding a constant, such as a progress message, cannot pass the value on.
+    yields = {
+        each.offset
+        for each in flow.instructions.values()
+        if follows_yield(each) and not flow.yields_constant(each.offset)
+    }
+    if not gets:
+        # The values come from elsewhere. Assume that each iteration of the loop receives one.
+        head = min(flow.reachable([done]), default=done)
+        earlier = {each for each in yields if each < head}
+        gets = {0 if head >= done or (earlier and earlier == yields) else head}
+    # The compiler copies a `finally` clause for each way to enter it.
+    copies = flow.copies(done)
+    if done in flow.reachable(yields & flow.reachable(gets, gets | copies), gets):
+        return Verdict.YIELDS
+    caught = flow.except_clauses("KeyboardInterrupt") if len(copies) > 1 else set()
+    interrupted = flow.reachable(caught, gets | copies)
+    if done in interrupted:
+        ambiguous = done in flow.reachable({0, *flow.handlers}, caught)
+        return Verdict.MAY_BE_INTERRUPTED if ambiguous else Verdict.INTERRUPTED
+    return Verdict.FINISHED if code.co_flags & _GENERATOR or interrupted & copies else Verdict.PLAIN

@@ -1,0 +1,112 @@
+"""Find the code on whose behalf the current function is running.
+
+The call stack of a thread that runs `await asyncio.to_thread(function)` ends in the executor. This
+module extends it with the coroutines that are waiting for the function. asyncio has no public way
+to find them, so the result is simply shorter if its internals are not recognized.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import time
+from dataclasses import dataclass
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
+from typing import Any
+
+# The packages that can run unrelated calls, one after another, in the same thread.
+_RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "uvloop"}
+_SUSPEND_SECONDS = 1.0  # The longest wait for a task to suspend after it has submitted a call.
+
+
+@dataclass(slots=True)
+class Stack:
+    """The callers of a function."""
+
+    frames: list[FrameType]  # Innermost first, including the frames of awaiting coroutines.
+    awaited: bool  # Whether a coroutine in another thread is waiting for this thread.
+    error: BaseException | None  # The exception that such a coroutine is handling.
+
+    @property
+    def caller(self) -> CodeType | None:
+        """The innermost function, or None in a thread that C code has started."""
+        return self.frames[0].f_code if self.frames else None
+
+
+def capture(depth: int) -> Stack:
+    """Return the stack without its innermost `depth` frames and the adjacent ones in the core."""
+    frame = sys._getframe(depth).f_back
+    while frame is not None and frame.f_globals.get("__package__") == "mpqueue._core":
+        frame = frame.f_back
+    frames = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    # An executor's thread has four frames below the submitted function's caller.
+    if len(frames) < 5 or frames[-5].f_code.co_qualname != "_WorkItem.run":
+        return Stack(frames, False, None)
+    task = _awaiting_task(frames[-5].f_locals["self"].future)
+    link, error, end = task and task.get_coro(), None, len(frames)
+    while link is not None:
+        if not isinstance(link, CoroutineType | AsyncGeneratorType):
+            # The awaitable that advances an asynchronous generator has no attribute for it.
+            link = next((x for x in gc.get_referents(link) if type(x) is AsyncGeneratorType), None)
+            continue
+        # The last referent of a suspended coroutine is the exception that it is handling, if any.
+        if isinstance(last := gc.get_referents(link)[-1], BaseException):
+            error = last
+        if isinstance(link, CoroutineType):
+            frame, link = link.cr_frame, link.cr_await
+        else:
+            frame, link = link.ag_frame, link.ag_await
+        if frame is not None:
+            frames.insert(end, frame)
+    return Stack(frames, task is not None, error)
+
+
+def is_application(frame: FrameType) -> bool:
+    """Return whether the frame belongs to the application and not to a library that runs it."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS
+
+
+def running_loop() -> Any:
+    """Return the event loop that is running in this thread, or None, without importing asyncio."""
+    asyncio: Any = sys.modules.get("asyncio")
+    return asyncio._get_running_loop() if asyncio and hasattr(asyncio, "current_task") else None
+
+
+def _awaiting_task(future: Any) -> Any:
+    """Return the asyncio task that awaits an executor's future, or None.
+
+    The executor can start the call before the task has wrapped the future and suspended itself.
+    """
+    deadline = time.monotonic() + _SUSPEND_SECONDS
+    while (wrapper := _wrapper(future)) is None:
+        # Only the futures of asyncio's own executor are certain to be wrapped.
+        if not (threading.current_thread().name.startswith("asyncio_") and _pause(deadline)):
+            return None
+    asyncio: Any = sys.modules["asyncio"]
+    loop = wrapper.get_loop()
+    running = asyncio.current_task(loop)
+    while True:
+        suspended = running is None or asyncio.current_task(loop) is not running
+        for callback, _ in getattr(wrapper, "_callbacks", None) or ():
+            if isinstance(task := getattr(callback, "__self__", None), asyncio.Task):
+                return task
+        if suspended or wrapper.done() or not _pause(deadline):
+            return None
+
+
+def _wrapper(future: Any) -> Any:
+    """Return the future that asyncio.wrap_future() has created for `future`, or None."""
+    for callback in getattr(future, "_done_callbacks", ()):
+        if getattr(callback, "__module__", None) == "asyncio.futures":
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
+            return cells["destination"].cell_contents if "destination" in cells else None
+    return None
+
+
+def _pause(deadline: float) -> bool:
+    time.sleep(1e-5)
+    return time.monotonic() < deadline

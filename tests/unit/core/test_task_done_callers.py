@@ -1,0 +1,301 @@
+"""task_done() does not ack an item when its callers show that the work may be unfinished."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue) -> Any:
+    queue = open_queue(durability="none")
+    queue.put_many([b"a", b"b", b"c"])
+    return queue
+
+
+def left(q: Any) -> tuple[int, int]:
+    return len(q), len(q.dead)
+
+
+def fetch(q: Any) -> Any:
+    return q.get_nowait()
+
+
+def finish(q: Any) -> None:
+    q.task_done()
+
+
+@contextmanager
+def next_job(q: Any) -> Iterator[Any]:
+    job = q.get_nowait()
+    try:
+        yield job
+    finally:
+        q.task_done()
+
+
+def consume(source: Any) -> None:
+    async def read_all() -> None:
+        async for _ in source:
+            pass
+
+    with suppress(mpqueue.Empty):
+        asyncio.run(read_all()) if hasattr(source, "__anext__") else list(source)
+
+
+def helpers(q: Any) -> Iterator[Any]:
+    while True:
+        yield fetch(q)
+        finish(q)
+
+
+def comprehension(q: Any) -> Iterator[Any]:
+    batch = [q.get() for _ in range(3)]
+    yield from batch
+    for _ in batch:
+        q.task_done()
+
+
+def fetched_earlier(q: Any) -> Iterator[Any]:
+    def values(batch: list[Any]) -> Iterator[Any]:
+        for job in batch:
+            yield job
+            q.task_done(job)
+
+    return values([q.get(), q.get()])
+
+
+def context_manager(q: Any) -> Iterator[Any]:
+    while True:
+        with next_job(q) as job:
+            yield job
+
+
+class IteratorClass:
+    def __init__(self, q: Any) -> None:
+        self.q, self.started = q, False
+
+    def __iter__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        if self.started:
+            self.q.task_done()
+        self.started = True
+        return self.q.get_nowait()
+
+
+async def get_in_a_thread(q: Any) -> AsyncIterator[Any]:
+    while True:
+        yield await asyncio.to_thread(q.get_nowait)
+        await asyncio.sleep(0)
+        q.task_done()
+
+
+async def both_in_a_thread(q: Any) -> AsyncIterator[Any]:
+    while True:
+        yield await asyncio.to_thread(fetch, q)
+        await asyncio.to_thread(q.task_done)
+
+
+SOURCES = [helpers, comprehension, fetched_earlier, context_manager, IteratorClass]
+
+
+@pytest.mark.parametrize("source", [*SOURCES, get_in_a_thread, both_in_a_thread])
+def test_a_request_for_the_next_value_does_not_ack(q: Any, source: Any) -> None:
+    with pytest.raises(mpqueue.UnsettledItem, match="can yield between"):
+        consume(source(q))
+    assert left(q) == (3, 0)
+
+
+def test_the_fast_path_does_not_hide_a_generator(q: Any) -> None:
+    def source() -> Iterator[Any]:
+        while True:
+            yield fetch(q)
+            q.task_done()
+
+    fetch(q)
+    q.task_done()
+    with pytest.raises(mpqueue.UnsettledItem):
+        consume(source())
+    assert left(q) == (2, 0)
+
+
+def results(q: Any) -> Iterator[Any]:
+    yield q.path
+    while True:
+        with next_job(q) as job:
+            result = job.upper()
+        yield result
+
+
+def progress(q: Any) -> Iterator[Any]:
+    while True:
+        fetch(q)
+        yield "starting"
+        finish(q)
+
+
+def results_of_a_batch(q: Any) -> Iterator[Any]:
+    def process(batch: list[Any]) -> Iterator[Any]:
+        yield len(batch)
+        for job in batch:
+            q.task_done(job)
+            yield job.upper()
+
+    return process([q.get() for _ in range(3)])
+
+
+def one_call_per_job(q: Any) -> Iterator[Any]:
+    while True:
+        yield (lambda: (fetch(q), finish(q)))()
+
+
+async def results_with_heartbeats(q: Any) -> AsyncIterator[Any]:
+    while True:
+        yield q.path
+        await asyncio.to_thread(q.get_nowait)
+        await asyncio.to_thread(q.task_done)
+
+
+@pytest.mark.parametrize(
+    "source", [results, progress, results_of_a_batch, one_call_per_job, results_with_heartbeats]
+)
+def test_a_generator_can_process_items_itself(q: Any, source: Any) -> None:
+    consume(source(q))
+    assert left(q) == (0, 0)
+
+
+def end(future: Any, outcome: str) -> None:
+    if outcome == "canceled":
+        future.cancel()
+    elif outcome == "failed":
+        future.set_exception(OSError())
+    else:
+        future.set_result(None)
+
+
+@pytest.mark.parametrize("kind", ["pending", "already done", "asyncio"])
+@pytest.mark.parametrize(
+    ("outcome", "expected"), [("done", (1, 0)), ("canceled", (2, 0)), ("failed", (1, 1))]
+)
+def test_a_done_callback_follows_its_future(q: Any, kind: str, outcome: str, expected: Any) -> None:
+    async def with_asyncio(outcome: str) -> None:
+        future = asyncio.get_running_loop().create_future()
+        future.add_done_callback(lambda _: finish(q))
+        end(future, outcome)
+        await asyncio.gather(future, return_exceptions=True)
+        await asyncio.sleep(0)
+
+    for each in ("done", outcome):  # The first job must not open the fast path.
+        q.get()
+        future: Future[None] = Future()
+        steps = [partial(future.add_done_callback, lambda _: finish(q)), partial(end, future, each)]
+        if kind == "asyncio":
+            steps = [partial(asyncio.run, with_asyncio(each))]
+        for step in reversed(steps) if kind == "already done" else steps:
+            step()
+    assert left(q) == expected and q.unfinished_tasks == 1
+
+
+def test_a_done_callback_can_handle_the_failure(q: Any) -> None:
+    q.get()
+    future: Future[None] = Future()
+    future.add_done_callback(lambda done: (done.exception(), q.task_done()))
+    end(future, "failed")
+    assert left(q) == (2, 0)
+
+
+def work(job: bytes) -> None:
+    if job == b"c":
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("helper", [False, True])
+def test_a_caught_keyboard_interrupt_prevents_the_ack(q: Any, helper: bool) -> None:
+    while True:
+        job = q.get_nowait()
+        try:
+            work(job)
+        except (KeyboardInterrupt, SystemExit):
+            break
+        finally:
+            finish(q) if helper else q.task_done()
+    assert left(q) == (1, 0) and q.join(0)
+
+
+def test_a_keyboard_interrupt_that_cannot_be_detected_is_refused(q: Any) -> None:
+    def loop() -> None:
+        running = True
+        while running:
+            job = q.get_nowait()
+            try:
+                work(job)
+            except KeyboardInterrupt:
+                running = False
+            finally:
+                q.task_done()
+
+    with pytest.raises(mpqueue.UnsettledItem, match="can catch KeyboardInterrupt"):
+        loop()
+    assert left(q) == (3, 0)
+
+
+def test_the_queue_can_be_drained_after_a_keyboard_interrupt(q: Any) -> None:
+    try:
+        work(b"c")
+    except KeyboardInterrupt:
+        pass
+    finally:
+        while not q.empty():
+            q.get()
+            q.task_done()
+    assert left(q) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"), [(asyncio.CancelledError, (2, 0)), (OSError, (1, 1)), (KeyError, (1, 0))]
+)
+def test_a_function_in_a_thread_sees_the_awaiting_coroutine(
+    q: Any, kind: type[BaseException], expected: Any
+) -> None:
+    async def job(step: Callable[[], Any]) -> None:
+        await asyncio.to_thread(lambda: q.get())
+        try:
+            with suppress(KeyError):
+                step()
+        finally:
+            await asyncio.to_thread(lambda: q.task_done())
+
+    def fail() -> None:
+        raise kind
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, "asyncio"))
+        await job(int)
+        await job(fail)
+
+    with suppress(kind):
+        asyncio.run(main())
+    assert left(q) == expected
+
+
+def test_a_failing_coroutine_can_drain_the_queue_in_a_thread(q: Any) -> None:
+    async def main() -> None:
+        try:
+            raise OSError
+        finally:
+            await asyncio.to_thread(lambda: [q.task_done(q.get()) for _ in range(3)])
+
+    with suppress(OSError):
+        asyncio.run(main())
+    assert left(q) == (0, 0)
