@@ -503,7 +503,7 @@ class Relay:
             return
         stored = json.loads(headers) if headers else {}
         data = body.encode() if isinstance(body, str) else body
-        # The claim does not wait for the disk, because _finish() flushes the whole batch.
+        # This put does not wait for the disk, because _finish() flushes the whole batch.
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add(key)

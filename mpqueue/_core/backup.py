@@ -143,9 +143,9 @@ class _Snapshot:
 
         Items that are acked later remain unacked in the copy.
         """
-        # Lock first, because the acks do not say which old segments still contain unacked items. If
-        # a segment disappears before it is locked, the acks that are read next cover all of its
-        # items.
+        # Lock every old segment before reading the acks, because the acks do not say which of these
+        # segments still contain unacked items. If a segment disappears before it is locked, all of
+        # its items are acked, so the copy does not need it.
         self._listed, _ = layout.position_parts(read_tail(self._directory)[0])
         self._lock(number for number in list_segments(self._directory) if number < self._listed)
         control = read_control(self._directory, self._meta)
@@ -200,7 +200,8 @@ class _Snapshot:
             return True
         if control.consumer["held_items"]:
             return not is_kept(control, generation)
-        # Acked items may carry deduplication keys that are not in the `keys` file yet.
+        # Also keep the segments of acked items whose deduplication keys may not be in the `keys`
+        # file yet.
         in_ring = generation >= control.values["oldest_generation"]
         return bool(in_ring and self._meta.options["key_window"])
 

@@ -30,8 +30,8 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     A queue has one consumer at a time, which any number of threads may use. It holds the consumer
     role until it is closed or its process exits. All unacked items are then delivered again.
     Closing the consumer inside a `with item:` block therefore makes the block raise Closed, unless
-    the item was acked first. After a crash, every delivery in flight counts as an attempt. An
-    orderly shutdown costs unprocessed items no attempt, as described in `Item`.
+    the item was acked first. After a crash, every delivery in flight counts as an attempt. After an
+    orderly shutdown, the deliveries of unprocessed items do not count; see `Item`.
 
     Iteration waits for items until the queue is sealed and drained. It never acks. Use `with
     item:`, or keep the item and ack it later from any thread. Items are decoded on the first access

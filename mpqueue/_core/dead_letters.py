@@ -478,7 +478,8 @@ def _predicate(select: Select | None) -> Callable[[DeadLetter], bool]:
         return lambda letter: True
     if callable(select):
         return lambda letter: _truth(select(letter))
-    # Match a range only against seqs. Searching it for a string ID would take linear time.
+    # If `select` is a range, test only the seq. Testing whether a range contains a string, such as
+    # an ID, takes linear time.
     if isinstance(select, range):
         return lambda letter: letter.seq in select
     chosen = _as_container(select)

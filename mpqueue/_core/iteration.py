@@ -48,9 +48,9 @@ class LoopState(Generic[T]):
     def _begin_step(self) -> None:
         """Raise UnsettledItem if the caller has dropped an item without acking or nacking it.
 
-        The previous item counts as dropped if at most the loop variable refers to it, and it is
-        then returned to the queue. If the caller has kept that item, arrange to notice a later
-        drop.
+        The previous item counts as dropped if nothing other than the loop variable refers to it.
+        The item is then returned to the queue. If the caller has kept that item, arrange to notice
+        a later drop.
 
         __next__ or __anext__ must call this method directly, because it finds the frame of the
         caller's loop at a fixed depth in the stack.
@@ -170,7 +170,7 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            if not isolating:  # Isolation has its own time limit.
+            if not isolating:  # A wait for a suspect is limited by the core instead.
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:
                     return None

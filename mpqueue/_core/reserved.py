@@ -12,9 +12,9 @@ class ReservedBatch(_native.Reserved):
     counts are available only from `Consumer.reserve_many()`.
 
     ack() and nack() settle all remaining items, or only those at the given positions. A `with`
-    block acks on success and nacks on an exception. A shutdown that ends the block counts no
-    attempt, as described in `Item`. If the batch is garbage-collected, its unsettled items are
-    redelivered and a RuntimeWarning is issued.
+    block acks on success and nacks on an exception. If an orderly shutdown ends the block, the
+    deliveries do not count as attempts; see `Item`. If the batch is garbage-collected, its
+    unsettled items are redelivered and a RuntimeWarning is issued.
     """
 
     __module__ = "mpqueue"

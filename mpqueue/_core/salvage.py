@@ -43,7 +43,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
     with descriptors.directory(directory) as directory_fd:
         # Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist.
         fcntl.flock(directory_fd, fcntl.LOCK_EX)
-        # A queue that is being destroyed has no meta either, and must not be brought back.
+        # A queue that is being destroyed has no meta either, and must not be restored.
         if _meta_is_intact(directory) or (directory / "destroyed").exists():
             return
         segments = [directory / name for name in list_segments(directory).values()]

@@ -46,7 +46,7 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the frame state word for an unfinished item with `attempts` deliveries.
 
-    The word has no due time, and does not attribute the last failure to the item itself.
+    The word has no due time, and marks the last attempt as unconfirmed.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

@@ -22,7 +22,7 @@ _COUNTS = range(4, RING // 2 + 1)
 # generous max_segments takes no disk space by itself.
 _SLACK = 3
 # The number of segments to add to the computed count. The oldest and the newest segment are only
-# partly used, and a third is reserved for delayed items.
+# partly used, and one more is reserved for compaction.
 _EXTRA_SEGMENTS = 3
 
 

@@ -7,7 +7,7 @@ The deliveries have no leases. The supervisor enforces its own timeout, and a le
 a healthy job while the supervisor is suspended or overloaded.
 
 The queue enforces the supervisor's limit on attempts. If a supervisor dies while several jobs run,
-each item that has no attempts left is therefore retried in isolation. Only the job that kills the
+each item that has no attempts left is therefore retried in isolation. Only a job that kills the
 supervisor again is dead-lettered.
 """
 

@@ -110,7 +110,8 @@ def _run_jobs(
             if (result := handler(value)) is not None:
                 caller.finish(result)
             files.flush()
-            # Search the heap only once. By now, a file that is opened on first use exists too.
+            # Searching the heap for compressed files is slow, so do it only once. Do it after the
+            # first job, because the handler may open its file on first use.
             if first and (path := output.compressed_file()):
                 end.send(Report("compressing", cause=path))
             first = False

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
-_FILE = io.IOBase.__base__  # The base of all file classes. Testing for it runs no Python code.
+_FILE = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
 
 Files = list["weakref.ref[Any]"]

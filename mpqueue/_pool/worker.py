@@ -130,7 +130,8 @@ class Worker(Child):
             os.killpg(self.pid, 0)
         except OSError:
             return False
-        # Zombies are members too, and the first process of a container may never reap them.
+        # Ignore zombies. They remain in the process group until they are reaped, and process 1 of a
+        # container may never reap them.
         for path in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError, ValueError):
                 state, _, group = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]

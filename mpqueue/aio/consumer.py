@@ -2,7 +2,7 @@
 
 Waiting tasks are kept in FIFO order. While any task is waiting, the loop watches the consumer's
 notification descriptor. The callback reserves items for the waiters in order until a reserve finds
-nothing, which resets the descriptor.
+nothing, after which the descriptor is no longer readable.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class AsyncConsumer(Generic[T]):
     async def reserve(self, timeout: float | None) -> Item[T] | None: ...
 
     async def reserve(self, timeout: float | None = None) -> Item[T] | None:
-        """Reserve the ready item with the lowest sequence number.
+        """Reserve the next ready item.
 
         Cancellation is safe. An item that was already reserved for the canceled task becomes ready
         again, and no delivery attempt is counted.

@@ -27,7 +27,7 @@ class Throttle:
         return self._left >= 0
 
     def reset(self) -> None:
-        """Renew the limit because the backlog is drained, unless tasks are waiting."""
+        """Reset the count of calls, unless tasks are waiting. Call this when no item is ready."""
         if not self._waiting:
             self._left = RESERVES_PER_ITERATION
 

@@ -149,7 +149,8 @@ class Backend(BaseTaskBackend):
                 f"{name!r} is not a valid queue name; {validation.NAME_RULE}"
             )
         location = self._params["LOCATION"]
-        # This is not a system check, because a build machine need not have the directory.
+        # Check the directory here instead of in Django's system checks, which may run on a build
+        # machine that lacks it.
         if not os.path.isdir(parent := os.path.dirname(os.path.abspath(location))):
             raise ImproperlyConfigured(
                 f"TASKS[{self.alias!r}]['LOCATION'] is in {parent}, which is not an accessible "

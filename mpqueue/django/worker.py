@@ -65,7 +65,8 @@ def _result(alias: str, queue_name: str, message: Any) -> TaskResult:
         raise Reject("the item is not a Django task; add items to this queue with Task.enqueue()")
     task = discovery.find(message["task"])
     if task is None:
-        # This is retried, because during a deploy the web server can be newer than the workers.
+        # Retry an unknown task instead of rejecting it, because during a deploy the web server can
+        # be newer than the workers.
         raise LookupError(
             f"the task {message['task']} is not in the tasks module of any installed application; "
             "restart the pool if the task is new, or define it again if it was renamed or moved"

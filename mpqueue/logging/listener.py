@@ -124,7 +124,8 @@ class QueueListener(logging.handlers.QueueListener):
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
         self._watch = watch.Watch()
-        self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []  # with the first attempts
+        # Each item with its first attempt.
+        self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []
         self._commit_at = 0.0
         self._acks_wait = queue.options.durability == "sync"
         self._previous_failed = False
@@ -218,7 +219,9 @@ class QueueListener(logging.handlers.QueueListener):
             item.extend_lease(_LEASE_S)
             attempt = self._write(item, _NO_HANDLERS, True)
             if not (attempt.errors or attempt.buffered or self._batch or self._acks_wait):
-                item.ack()  # A batch would save nothing, and a crash would repeat more records.
+                # Ack at once, because batching would save no time and a crash would repeat more
+                # records.
+                item.ack()
                 self._previous_failed = False
                 return True
         except mpqueue.StaleItem:  # The lease expired, so the record is redelivered.

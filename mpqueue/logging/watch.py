@@ -21,8 +21,9 @@ from typing import Any, Literal
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
-# When the listener flushes a handler: never because emit() does so, after each record, or after
-# each batch. A failure repeats the whole batch, so batches are not used if flush() is cheap.
+# The listener flushes a handler after each record, after each batch, or never if the handler's
+# emit() already flushes. A failure repeats the whole batch, so batches are not used if flush() is
+# cheap.
 _Flush = Literal["never", "record", "batch"]
 _FLUSHING_EMITS = (
     logging.StreamHandler.emit,
@@ -123,7 +124,8 @@ class _Wrapped:
 
 _attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
 _wrapped: dict[int, _Wrapped] = {}
-# A separate lock could deadlock, because logging holds this one while it creates handlers.
+# Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
+# creates handlers.
 _lock = logging._lock  # type: ignore[attr-defined]
 os.register_at_fork(after_in_child=_attempts.clear)
 
@@ -305,7 +307,7 @@ def _handle(
     attempt = _attempts.get(threading.get_ident())
     if attempt is None:
         return method(record)
-    # The creation time identifies copies of the record. Another record is never skipped.
+    # Only the queued record may be skipped. Recognize it, and any copy of it, by its creation time.
     key = id(handler)
     is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
     if not (is_current or attempt.buffering):
@@ -335,7 +337,8 @@ def _handle(
         attempt.failed += (key,)
     elif defer:
         attempt.buffered[key] = handler, record
-    elif is_current and key not in attempt.adopted:  # The id of a temporary handler is reused.
+    # Skip temporary handlers, whose id() may be reused.
+    elif is_current and key not in attempt.adopted:
         attempt.succeeded += (key,)
     return emitted
 

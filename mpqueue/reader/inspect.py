@@ -29,7 +29,8 @@ from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan, start_after_detached
 from mpqueue.reader.segment import open_segment
 
-# The limit keeps a consumer that moves items constantly from prolonging `items` forever.
+# Limit the extra passes for moved items. Otherwise `items` would never end while a consumer keeps
+# moving items.
 _MOVE_PASSES = 8
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 

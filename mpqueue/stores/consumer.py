@@ -66,7 +66,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         with self._reserve_lock:
             item = self._next(deliver=True, seqs=range(first, end))
             with self._lock:
-                more = bool(self._returned) or self._cursor < end
+                more = bool(self._returned) or self._read_seq < end
                 isolating = more and self._isolation.refused and not self.queue._immediate_shutdown
         if item is None:
             return None, first, False, isolating
@@ -93,7 +93,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if queue._immediate_shutdown or (queue._is_shutdown and queue._depth == 0):
                     raise Sealed(f"{queue.path}: this handle was shut down")
                 isolating = self._isolation.blocks()
-                if not isolating and (self._returned or self._cursor < queue._written):
+                if not isolating and (self._returned or self._read_seq < queue._written):
                     return True
                 if queue._sealed and queue._depth == 0:
                     raise Sealed(f"{queue.path}: the queue is sealed and drained")
@@ -119,8 +119,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
         The read position moves past that seq. The caller holds the lock.
         """
-        while (seq := self._cursor) < min(self.queue._written, end):
-            self._cursor += 1
+        while (seq := self._read_seq) < min(self.queue._written, end):
+            self._read_seq += 1
             if seq not in self.queue._delays:
                 return seq
         return None
@@ -137,7 +137,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._check()
                     if self.queue._immediate_shutdown or (deliver and not self._isolation.resume()):
                         return None
-                    unread = self._cursor
+                    unread = self._read_seq
                     if (seq := self._pop_ready(seqs)) is None:
                         return None
                     delivery = self._in_flight[seq] = Delivery()
@@ -315,7 +315,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             written = queue._written
         following, _ = next(entries.scan(queue.store, queue._prefix, seq), (written, b""))
         with self._lock:
-            self._cursor = max(self._cursor, min(written, following))
+            self._read_seq = max(self._read_seq, min(written, following))
 
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
@@ -447,7 +447,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         with self._reserve_lock:
             with self._lock:
                 self._check()
-                start, end = self._cursor, min(seq, queue._written)
+                start, end = self._read_seq, min(seq, queue._written)
                 read = sorted(e for e in (*self._returned, *queue._delays) if e < min(start, end))
             stored = (each for each, _ in entries.scan(queue.store, queue._prefix, start))
             seqs = chain(read, takewhile(lambda each: each < end, stored))
@@ -463,7 +463,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._guard.check()
             self._returned.remove(seqs)
             self._in_flight.update((seq, Delivery(committing=True)) for seq in seqs)
-            self._cursor = max(self._cursor, seqs[-1] + 1)
+            self._read_seq = max(self._read_seq, seqs[-1] + 1)
         try:
             self._settle(seqs)
         finally:
@@ -539,7 +539,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self.closed = True
             if self._pid != os.getpid():
                 return
-            queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, self._cursor])
+            queue._oldest = min([*self._in_flight, *self._returned, *queue._delays, self._read_seq])
             queue._items.notify_all()
             for seq, delivery in self._in_flight.items():
                 if not delivery.attempts or delivery.committing:
@@ -549,7 +549,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 elif error is None:  # An exception that ends the consumer counts as a crash.
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
-        with suppress(Exception):  # A failure costs each item only one attempt or one delay.
+        # If this fails, an item merely keeps an extra attempt or loses its delay.
+        with suppress(Exception):
             if ops := ops + self._due_time_writes():
                 self._guard.commit(ops, False)
 

@@ -7,7 +7,9 @@ import math
 import time
 from collections.abc import Iterator
 
-_CLOCK_STEP_S = 0.001  # A larger change between the two clocks means that the time was set.
+# If the offset between the wall clock and the monotonic clock changes by more than this, the system
+# time was set.
+_CLOCK_STEP_S = 0.001
 
 
 class Delays:
@@ -39,7 +41,8 @@ class Delays:
     def add_stored(self, seq: int, due_ns: int) -> None:
         """Delay an item until the Unix time `due_ns`."""
         before, now, after = time.monotonic(), time.time_ns() / 1e9, time.monotonic()
-        # Reuse the offset, because the noise of a new measurement could reorder items.
+        # Keep the previous clock offset unless the system time was set. Each measurement differs
+        # slightly, which could reorder items.
         if not now - after - _CLOCK_STEP_S <= self._offset <= now - before + _CLOCK_STEP_S:
             self._offset = now - after
         self.add(seq, due_ns / 1e9 - self._offset)

@@ -1,9 +1,9 @@
 """The in-memory state of a StoreConsumer: its position, its items in flight and their leases.
 
-The consumer reads the store in sequence order, and `_cursor` is its read position. A ready item is
-either at or after that position, or in `_returned`, which also decides the order of delivery. Each
-delivery has its own `Delivery` object, so an item object from an earlier delivery cannot settle a
-later one.
+The consumer reads the store in sequence order, and `_read_seq` is its read position. A ready item
+is either at or after that position, or in `_returned`, which also decides the order of delivery.
+Each delivery has its own `Delivery` object, so an item object from an earlier delivery cannot
+settle a later one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class InFlight(Generic[T]):
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
         self._pid = os.getpid()
-        self._cursor = queue._oldest  # The lowest sequence number that has not been read yet.
+        self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)
@@ -122,10 +122,11 @@ class InFlight(Generic[T]):
     def _make_ready(self, due: Iterable[int]) -> None:
         """Make items ready whose delay has ended. The caller holds the lock.
 
-        Items at or after the read position are left alone, because the consumer will reach them.
+        Items at or after the read position need no action, because the consumer will read them in
+        order.
         """
         for seq in due:
-            if seq < self._cursor and seq not in self._in_flight:
+            if seq < self._read_seq and seq not in self._in_flight:
                 self._rank_retry(seq)
                 self._returned.add(seq)
 
@@ -255,7 +256,7 @@ class InFlight(Generic[T]):
 
         The caller holds the lock.
         """
-        end = min(self._cursor + OTHERS_PER_FAILURE, self.queue._written)
+        end = min(self._read_seq + OTHERS_PER_FAILURE, self.queue._written)
         self._returned.let_others_go_first(end)
 
     def _set_confirmed(self, seq: int, confirmed: bool) -> None:

@@ -18,11 +18,11 @@ from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
-from mpqueue.stores.reserve import Reserve, disk_full
+from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
 _SPARE = 1 << 20  # Extra bytes for LMDB's internal pages, which matter when map_size is small.
-_RESERVE = 4 << 20
+_HEADROOM = 4 << 20
 _PAGE_KINDS = ("branch_pages", "leaf_pages", "overflow_pages")
 
 
@@ -54,12 +54,12 @@ class LmdbStore:
         prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
-        self._reserve = Reserve(self.path, os.path.join(self.path, "mpqueue-reserve"), _RESERVE)
+        self._headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
         self._database = Database(
             self.path,
             os.path.join(self.path, "in-use"),
             lambda handles: handles.append(open_env()),
-            self._reserve,
+            self._headroom,
         )
 
     @property
@@ -127,14 +127,14 @@ class LmdbStore:
             lmdb.Error: The commit failed for another reason.
         """
         self._database.check_present()
-        self._reserve.commit(self, ops, partial(self._write, ops), self._reusable)
+        self._headroom.commit(self, ops, partial(self._write, ops), self._reusable)
 
     def _reusable(self) -> int:
         stat = self._env.stat()
         return int(stat["psize"] * self._env.info()["last_pgno"]) - _used(stat)
 
     def _is_full(self) -> bool:
-        return _used(self._env.stat()) >= self._size or self._reserve.is_full(self._reusable)
+        return _used(self._env.stat()) >= self._size or self._headroom.is_full(self._reusable)
 
     def _write(self, ops: Sequence[Op]) -> None:
         try:
@@ -155,7 +155,7 @@ class LmdbStore:
             raise self._full() from error
         except self._lmdb.Error as error:
             # LMDB reports a short write as EIO. It writes its commit record last, in place.
-            short = errno_of(error) == errno.EIO and self._reserve.free_bytes() < _SPARE
+            short = errno_of(error) == errno.EIO and self._headroom.free_bytes() < _SPARE
             if short or errno_of(error) in (errno.ENOSPC, errno.EDQUOT):
                 raise disk_full(self.path) from error
             raise

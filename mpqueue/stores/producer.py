@@ -1,7 +1,7 @@
 """The puts of a StoreQueue, and the commits that they share.
 
-Puts are committed in sequence order, so no item appears below the consumer's cursor. The first
-thread to take the commit lock writes the puts of all waiting threads.
+Puts are committed in sequence order, so no item appears below the consumer's read position. The
+first thread to take the commit lock writes the puts of all waiting threads.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ class Put:
         self.error: BaseException | None = None
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.
         self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
-        self.before: dict[int, Put] = {}  # A duplicate's index -> its uncommitted original put.
+        # For each duplicate, by index, the put of its original if that is not committed yet.
+        self.before: dict[int, Put] = {}
 
     @property
     def span(self) -> range:

@@ -10,7 +10,7 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue.stores.base import Op, prepare_directory
 from mpqueue.stores.entry import ITEMS
-from mpqueue.stores.reserve import Reserve, disk_full
+from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
@@ -41,9 +41,9 @@ class RocksdbStore:
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
-        self._reserve = Reserve(
+        self._headroom = Headroom(
             self.path,
-            os.path.join(self.path, "mpqueue-reserve"),
+            os.path.join(self.path, "mpqueue-headroom"),
             3 * _WORKING_SPACE,
             _WORKING_SPACE,
         )
@@ -54,7 +54,7 @@ class RocksdbStore:
             self.path,
             f"{self.path}-lock",
             lambda handles: handles.append(rocks.Rdict(directory, options)),
-            self._reserve,
+            self._headroom,
             resumable=False,
         )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
@@ -123,7 +123,7 @@ class RocksdbStore:
             Exception: RocksDB reported an error, which is propagated unchanged.
         """
         self._database.check_present()
-        self._reserve.commit(self, ops, partial(self._write, ops, durable), self._compact)
+        self._headroom.commit(self, ops, partial(self._write, ops, durable), self._compact)
 
     def _compact(self) -> int:
         """Return the space of deleted items to the filesystem, if no items remain.
@@ -138,11 +138,11 @@ class RocksdbStore:
         return 0
 
     def _is_full(self) -> bool:
-        return self._reserve.is_full(self._compact, _WORKING_SPACE)
+        return self._headroom.is_full(self._compact, _WORKING_SPACE)
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:
         needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
-        if self._reserve.free_bytes() < needed:
+        if self._headroom.free_bytes() < needed:
             raise disk_full(self.path)
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:

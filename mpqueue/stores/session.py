@@ -27,7 +27,7 @@ from typing import Any
 
 from mpqueue._util import descriptors
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
-from mpqueue.stores.reserve import Reserve
+from mpqueue.stores.headroom import Headroom
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
 _TOKEN_PREFIX = b"mpqueue store lock "
@@ -61,7 +61,7 @@ class Database:
         lock_path: The lock file.
         connect: Opens the database and appends the handles, which need a `close()` method, to the
             list that it is given. It must not refer to the store.
-        reserve: The disk space that `connect` may use if the disk is full.
+        headroom: The disk space that `connect` may use if the disk is full.
         resumable: Whether the library can open the database again after losing its handles.
 
     Raises:
@@ -74,12 +74,12 @@ class Database:
         path: str,
         lock_path: str,
         connect: Callable[[list[Any]], None],
-        reserve: Reserve,
+        headroom: Headroom,
         *,
         resumable: bool = True,
     ) -> None:
         self._path, self._lock_path = path, lock_path
-        self._connect, self._reserve, self._resumable = connect, reserve, resumable
+        self._connect, self._headroom, self._resumable = connect, headroom, resumable
         self._closed = False
         # One lock per process ID, because a forked child could inherit a lock that is held.
         self._resuming: dict[int, threading.RLock] = {}
@@ -102,7 +102,7 @@ class Database:
                 if not (self._resumable and _close_in_isolation(old.handles)):
                     raise self._unusable("its database cannot be opened again in this process")
                 old.handles = []
-            self._reserve.prepare_open()
+            self._headroom.prepare_open()
             self._connect(session.handles)
             # Truncate first, so that the previous token is invalid even if the disk is too full to
             # write a new one.

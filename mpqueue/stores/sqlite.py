@@ -16,12 +16,12 @@ from typing import Any
 from mpqueue._util import descriptors
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
-from mpqueue.stores.reserve import Reserve, disk_full
+from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
 _SELECT = "SELECT key, value FROM pairs WHERE key"
 _TABLE = "pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
-_RESERVE = 8 << 20  # A checkpoint copies about 4 MiB.
+_HEADROOM = 8 << 20  # A checkpoint copies about 4 MiB.
 # The file name suffix, offset and length of each range that an open SQLite connection read-locks.
 _IN_USE_LOCKS = (("", 0x4000_0002, 510), ("-shm", 128, 1))
 
@@ -144,8 +144,10 @@ class SqliteStore:
         # Check the file first, so that no lock file is created next to a file that is not a store.
         if not os.path.exists(lock_path):
             _refuse_foreign(self.path)
-        self._reserve = Reserve(self.path, f"{self.path}-mpqueue-reserve", _RESERVE)
-        self._database = Database(self.path, lock_path, partial(_connect, self.path), self._reserve)
+        self._headroom = Headroom(self.path, f"{self.path}-mpqueue-headroom", _HEADROOM)
+        self._database = Database(
+            self.path, lock_path, partial(_connect, self.path), self._headroom
+        )
 
     @property
     def _writer(self) -> _Connection:
@@ -215,7 +217,7 @@ class SqliteStore:
         """
         self._database.check_present()
         self._database.handles()[2].check_present()
-        self._reserve.commit(self, ops, partial(self._write, ops, durable), self._reusable)
+        self._headroom.commit(self, ops, partial(self._write, ops, durable), self._reusable)
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:
         try:
@@ -234,7 +236,7 @@ class SqliteStore:
             return int(reader.execute(query).fetchall()[0][0])
 
     def _is_full(self) -> bool:
-        return self._reserve.is_full(self._reusable)
+        return self._headroom.is_full(self._reusable)
 
     def _transact(self, ops: Sequence[Op], durable: bool) -> None:
         writer = self._writer

@@ -95,7 +95,7 @@ def run(args: argparse.Namespace) -> int:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, args.skip, args.allow_plaintext, piped, args.stall_timeout)
-        # The entries of a batch form no reference cycles, so garbage collection only wastes time.
+        # Pause garbage collection. The entries form no reference cycles, so it only wastes time.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
         try:

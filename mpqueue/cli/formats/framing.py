@@ -205,7 +205,8 @@ def _read_split(
         if parts:
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
-        # Detect a binary format now. Searching it for a newline would consume all of its items.
+        # Reject binary input early. Otherwise the search for a newline would read all of it, and
+        # `mpqueue get` would ack its items.
         if form == "jsonl" and b"\0" in pending[-1]:
             raise UsageError(
                 "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "

@@ -165,8 +165,9 @@ def codec_field(codec: str) -> dict[str, str]:
     """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
 
     The field names the codec of the bodies in JSON output. `get` writes it instead of the `codec`
-    field, which would make `put` refuse an item if the destination has a different codec. A filter
-    between `get` and `put` reads ahead, so `get` would already have acked the refused item.
+    field, which would make `put` refuse an item if the destination has a different codec. Such an
+    item could be lost, because a filter between the two commands reads ahead, and `get` then acks
+    the item before `put` refuses it.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -52,7 +52,8 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
         while chunk := peek(CHUNK):
             pipe_format.check(descriptor, form)
             yield chunk
-            # Check the data first, so that input that was never stored is not discarded.
+            # Check that the pipe still starts with the chunk. Otherwise this would discard input
+            # that was never stored.
             if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:
                 raise UsageError(
                     "another process is reading from the same stdin, so items may have been split "

@@ -47,7 +47,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* If an item cannot be made a held item, the window start stays there until a later commit. */
+    /* If holding an item fails, the window start stays at that item, and a later commit tries
+     * again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;
@@ -121,7 +122,8 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const bool found = entry->seq == seq;
-    if (found && MPQ_UNLIKELY(entry->marked)) /* This can raise SIGBUS, so it comes first. */
+    /* Storing the mark can raise SIGBUS, so do it before updating the totals. */
+    if (found && MPQ_UNLIKELY(entry->marked))
         mpq_held_write_settled(consumer, entry->position);
     if (MPQ_LIKELY(seq >= record->window_start))
         set_window_bit(consumer, seq);
@@ -213,7 +215,8 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
     return done;
 }
 
-/* Acks the deliveries, counts the stale ones in *bad, and returns the first stale seq. */
+/* Acks the deliveries, counts the stale ones in *bad, and returns the seq of the first stale
+ * one. */
 static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                          const uint64_t *tokens, uint32_t count, uint32_t *bad)
 {

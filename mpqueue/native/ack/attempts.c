@@ -119,7 +119,7 @@ void mpq_attempts_defer(struct mpq_consumer *consumer)
 
 void mpq_attempts_refund(struct mpq_entry *entry)
 {
-    /* A counter that has reached its maximum is no longer exact, so it is not decremented. */
+    /* A counter that has reached its maximum may have missed attempts, so it is not decremented. */
     if (!entry->uncounted && entry->attempts != 0 && entry->attempts != UINT16_MAX)
         entry->attempts--;
     entry->uncounted = true;

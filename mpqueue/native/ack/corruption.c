@@ -21,7 +21,7 @@
 static void format_loss(struct mpq_queue *queue, uint64_t generation, uint64_t offset,
                         uint64_t items, uint64_t bytes, struct mpq_error *error)
 {
-    if (generation == 0) /* See held_load.c. */
+    if (generation == 0) /* The segment is unknown; see held_load.c. */
         mpq_fail(error, MPQ_CORRUPT,
                  "%s: a segment with unacked items is missing or corrupt: %llu item(s) lost. "
                  "The next read continues with the following item",

@@ -10,14 +10,15 @@ mpq_status mpq_cursor_write(struct mpq_consumer *consumer, struct mpq_error *err
  * invalid, or -1 with errno set. */
 int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
 
-/* Completes a slot whose `window` field and ack bitmap are set. Returns the bytes to write. */
+/* Fills in the rest of a slot whose `window` field and ack bitmap are set. Returns the number of
+ * bytes to write. */
 uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file, creating it if it is missing. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Wakes the writer thread if there are acks to sync, segments to free or a new earliest delay. */
+/* Wakes the writer thread if there are acks to sync, segments to free or an earlier deadline. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 

@@ -77,7 +77,8 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
         return NULL;
     }
     held->segments = segment;
-    /* If the file is gone, its items are held without marks, and count as lost after a restart. */
+    /* If the segment file is missing, no mark can be stored. Its items are then held only in
+     * memory, and count as lost after a restart. */
     struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
@@ -151,7 +152,7 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
-    /* log/segment.c limits the resident pages of the segments in the ring. */
+    /* Nothing more is needed inside the ring, where log/segment.c limits the resident pages. */
     if (segment->generation >= mpq_load(consumer->queue->control->oldest_generation))
         return segment->mapping;
     if (++held->reads == READS_MAX) {
@@ -420,7 +421,8 @@ struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key)
     const struct mpq_heap *ready = &consumer->ready;
     if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key || key > MPQ_SEQ_MAX)
         return mpq_heap_search(ready, key);
-    /* The remaining keys are seqs, so the search need not visit the entries with lower keys. */
+    /* From here on, an entry's key is its seq. Search by seq instead of searching the heap, which
+     * would visit every entry with a lower key. */
     struct mpq_entry *entry = mpq_entry_next(consumer, key, true);
     while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key ||
                              mpq_heap_key(ready, entry) > MPQ_SEQ_MAX))

@@ -6,7 +6,8 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
-/* Which series of settled frames in a trimmed segment are known to have no disk blocks. */
+/* How far trimming has gone: no holes, holes for only the large series of settled frames, or holes
+ * for all of them. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
 struct mpq_held_segment { /* a segment that has marks */
@@ -63,7 +64,7 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
 
-/* Updates control->held_segments, `detached` and `unfreed`. */
+/* Recounts the detached segments, and updates control->held_segments, `detached` and `unfreed`. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
 /* Sets `disk_short` if the detached segments take up a large part of the disk space that is left.

@@ -27,8 +27,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
 {
     struct mpq_queue *queue = consumer->queue;
     const struct mpq_frame *header = &item->frame.header;
-    /* The extension is covered by the body checksum. If that is wrong, the item becomes ready, and
-     * its delivery reports the loss. */
+    /* The due time is in the extension, which the body checksum covers. If the checksum does not
+     * match, make the item ready, so that the next reserve reports it as lost. */
     const bool intact =
         header->ext_length == 0 || mpq_body_is_valid(queue, item->segment, item->offset, header);
     uint64_t deadline = 0;
@@ -108,8 +108,8 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     mpq_defer_error_locked(consumer, &error);
 }
 
-/* Syncs the delays that the previous consumer stored within the ack window. They must become
- * durable together with its acks, and the scan may reach them only after the next cursor write. */
+/* Syncs the delays that the previous consumer stored within the ack window. These delays must be
+ * durable when its acks are, but the next cursor write may happen before the scan finds them. */
 static void sync_window_delays(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -169,7 +169,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     consumer->held.emptied = consumer->held.unfreed;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
-    else /* Corruption has revived any additional items. */
+    else /* Any extra items were settled, but corruption made their marks read as held. */
         record->totals.settled_items -=
             mpq_min64(record->held_items - expected, record->totals.settled_items);
     if (record->held_items != expected)

@@ -48,7 +48,7 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
 struct mpq_order { /* see order.c */
     uint64_t others_end; /* Unread items below this seq go before repeated failures. */
     uint64_t retries; /* the number of keys that have been given to retries */
-    uint64_t pass_end; /* The latest pass over a range covers the keys below this one. */
+    uint64_t pass_end; /* The latest drain() delivers only items whose key is below this one. */
 };
 
 struct mpq_consumer {
@@ -86,7 +86,8 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a half-empty segment. */
-    uint64_t compacted; /* the capacity of the batches that were moved since the last delivery */
+    /* Counts the compaction work since the last delivery. Each step adds its item limit. */
+    uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
     uint64_t in_flight_bytes; /* total frame size of the items in flight */
@@ -131,7 +132,7 @@ struct mpq_consumer {
     bool writer_started, writer_stop, writer_sync_requested, writer_reclaim_requested;
     bool writer_asleep;
     uint64_t writer_deadline; /* The writer checks the deadlines no later than this time. */
-    /* mpq_deadlines_poll(), which belongs to a higher layer than the writer. */
+    /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
     mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
     uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */

@@ -17,7 +17,8 @@
 #include "log/frame.h"
 #include "ack/attempts.h"
 
-/* This many fast items take about as long as one slow failure, and delay a retry only briefly. */
+/* The number of items that go before a repeated failure. The value assumes that this many fast
+ * items take about as long as one slow failure, so they delay the retry only briefly. */
 #define OTHERS_PER_FAILURE 1000u
 /* The low bits of the seq make a key unique. These constants give the number of such bits in each
  * kind of key. */
@@ -60,7 +61,7 @@ uint64_t mpq_order_inherit(struct mpq_consumer *consumer, const struct mpq_scan_
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
         return make_key(MPQ_KEY_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
     }
-    if (mpq_attempts_limit(consumer) != 0) /* The item will soon be isolated instead. */
+    if (mpq_attempts_limit(consumer) != 0) /* Isolation deals with this item instead. */
         return 0;
     let_others_go_first(consumer, UINT64_MAX);
     return make_key(MPQ_KEY_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);

@@ -33,7 +33,7 @@
 #define KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
 
 /* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
- * max_segments. `live` includes that segment and one preallocated segment. */
+ * max_segments. The count of live segments includes that segment and one preallocated segment. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
@@ -56,7 +56,8 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The policy can change, so also cover the generation that the file will get. */
+    /* The file keeps its large folios under its next generation number. Raise large_body_generation
+     * to include that number, in case the policy changes before then. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -91,8 +92,8 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
             is_reusable(queue, generation);
     if (*kept) {
-        /* The flag is not synced. Without it, a recovery that has no cursor would merely report the
-         * reclaimed segments after this one as lost. */
+        /* The detached flag need not be synced. If a power cut loses both the flag and the cursor,
+         * recovery reports the reclaimed segments after this one as lost, but loses no item. */
         mpq_guarded_lock(queue);
         (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, NULL));
         mpq_guarded_unlock(queue);
@@ -143,8 +144,9 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_load(control->retain_ns) == 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* A waiting producer may have an item that is too large for the prepared segments. It may also
-     * be waiting because of `capacity` or `max_bytes`, which acked items do not count toward. */
+    /* A waiting producer may need the space, because its item may be too large for the prepared
+     * segments. Freeing segments does not help a producer that waits because of `capacity` or
+     * `max_bytes`, since acked items do not count toward these limits. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
     return mpq_ring_has_space(queue, needed);

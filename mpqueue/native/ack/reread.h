@@ -45,7 +45,8 @@ mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 
-/* Reads an in-flight item again, or returns MPQ_STALE. The caller holds no lock. */
+/* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. The caller holds no
+ * lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
 

@@ -13,7 +13,7 @@
 #include "log/frame.h"
 #include "ack/order.h"
 
-/* Smaller changes of the wall clock are ignored. */
+/* A change of the wall clock is ignored if it is smaller than this. */
 #define CLOCK_STEP_NS ((int64_t)MPQ_MS)
 #define DELAY_MAX_NS (1ULL << 62) /* keeps sums of times from overflowing */
 
@@ -120,7 +120,8 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
     const uint64_t due = mpq_frame_due(segment, offset, header);
     if (due == 0 || (consumer->ordered && (header->flags & MPQ_FLAG_DELAYED) == 0))
         return 0;
-    /* Refresh wall_offset and delays_checked_ns. A reserve does so only if an item is delayed. */
+    /* wall_offset and delays_checked_ns may be out of date, because a reserve updates them only
+     * while an item is delayed. Update them now. */
     if (consumer->delays.count == 0)
         (void)mpq_delays_expire(consumer, NULL);
     const uint64_t deadline = deadline_of(consumer, due, header->enqueued_at);

@@ -6,8 +6,8 @@
  * size.
  *
  * I1. A frame becomes part of a hole only if both cursor slots show that it is settled.
- * I2. The state word of a hole is durable before its blocks are released, so no reader ever takes
- *     the zeros for corruption.
+ * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
+ *     zeros for corruption.
  * I3. No hole is made while a zero-copy view, a backup or a hard link may need the settled frames.
  *     The segment then keeps its share of max_segments, and each reclamation tries again. A corrupt
  *     segment gets no holes either, but counts as trimmed.
@@ -83,7 +83,7 @@ static bool is_private(const struct trim *trim)
     return result;
 }
 
-/* Trims the segment of which `segment` is a snapshot. Returns its new trimmed_bytes, or 0 if the
+/* Trims a segment, given a copy of its record. Returns its new trimmed_bytes, or 0 if the
  * attempt must be repeated later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {

@@ -154,8 +154,8 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Without any move there are no copies. A power cut can reset moved_items to 0, but the
-     * originals are then still held items, so check for those too. */
+    /* Skip the search if no item was ever moved and none is held. moved_items alone is not
+     * sufficient, because a power cut can reset it to 0. The originals are then still held. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

@@ -77,7 +77,7 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Sets range->next for the item that it finds. Repeated failures go at the end of the pass. */
+/* Finds the next item in the range and sets range->next. Repeated failures come last. */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -177,8 +177,9 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     }
 }
 
-/* Returns true if compaction should run before `wanted` items are delivered. A larger request
- * allows more batches, so that compaction keeps up with a consumer that makes few calls. */
+/* Returns true if compaction should run before `wanted` items are delivered. A request for more
+ * items allows more compaction steps, so that compaction keeps up with a consumer that makes few
+ * calls. */
 static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
 {
     return consumer->compacted < wanted && mpq_compaction_due(consumer);

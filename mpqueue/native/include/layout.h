@@ -76,7 +76,8 @@
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_SETTLED 0x69u
 /* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
- * mean that there is no due time. Any value except 0 means that the last attempt is confirmed. */
+ * mean that there is no due time. Any value except 0 also means that the last attempt is confirmed
+ * (see ack/attempts.c). */
 #define MPQ_MARK_DUE_SHIFT 26
 /* The state of a settled frame that begins a hole in a trimmed segment. The rest of the state word
  * holds 4 check bits and the size of the hole divided by 32. Readers treat a hole as padding. */

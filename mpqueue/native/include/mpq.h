@@ -370,7 +370,7 @@ void mpq_consumer_free(struct mpq_consumer *consumer);
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
-/* Reserves the ready item with the lowest seq and verifies its checksums. If the queue has a
+/* Reserves the next ready item (see ack/order.c) and verifies its checksums. If the queue has a
  * lease_timeout, the item becomes ready again when its lease expires.
  *   MPQ_OK       *item is filled.
  *   MPQ_EMPTY    No item is ready.
@@ -384,7 +384,7 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* Outputs that accompany MPQ_EMPTY and say why the range may have more items. */
+    /* After MPQ_EMPTY, these outputs say why the range may still have undelivered items. */
     bool incomplete; /* A put is unfinished. */
     bool isolating; /* A suspect withholds the other items. */
 };

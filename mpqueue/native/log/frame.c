@@ -159,7 +159,7 @@ bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter)
         const uint64_t min_seq = iter->offset != 0 ? iter->frame.header.seq + 1 : 0;
         struct mpq_frame_info info;
         uint64_t offset = iter->next;
-        /* Do not prefetch for the first frame, which is all that many callers need. */
+        /* Do not prefetch for the first frame, because many callers read only that frame. */
         if (iter->offset != 0 && offset >= iter->prefetched) {
             iter->prefetched = mpq_min64(offset + ITER_READ_AHEAD, limit);
             mpq_segment_prefetch(iter->segment, offset & ~(uint64_t)(MPQ_PAGE - 1),

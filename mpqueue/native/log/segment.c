@@ -203,7 +203,8 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
-    /* A mapping with held items outlives its slot, after which limit_resident() cannot find it. */
+    /* A mapping with held items stays in use after it leaves the mapping table. Release its pages
+     * now, because limit_resident() sees only the mappings in the table. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);
@@ -508,7 +509,8 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
             continue;
         char kept[MPQ_NAME_MAX];
         mpq_segment_name(generation, kept);
-        /* A put into a hole of a trimmed file could fail on a full disk. */
+        /* Do not reuse a trimmed file, because writing to one of its holes could fail on a full
+         * disk. */
         const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
         if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
             continue;

@@ -1,6 +1,6 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * The window consists of the newest key_window keys.
+ * These keys are called the window in this file.
  *
  * The control file stores key hashes in a ring, numbered in sequence order. Each hash bucket
  * chains its keys from newest to oldest. A lookup stops at the first key outside the window, so
@@ -10,7 +10,8 @@
  * I1. A key is inserted after its frame is claimed and before that frame is published. If the
  *     producer dies in between, the claim becomes a gap.
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
- *     a key above `count`, and a key missing from its bucket belongs to a dead producer.
+ *     a key above `count`, and a key can be missing from its bucket only if its producer died
+ *     during the insertion.
  * I3. A key is ignored if its claim is a gap. Frames below the window start may be gone, so the
  *     consumer invalidates a gap's key before it settles the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
@@ -103,8 +104,8 @@ static int by_hash(const void *left, const void *right)
     return hashes != 0 ? hashes : (a->index > b->index) - (a->index < b->index);
 }
 
-/* Points each repeated key in the batch at its first occurrence. Returns false if memory runs
- * out. */
+/* Sets first_index of each key that occurs more than once in the batch. Returns false if memory
+ * runs out. */
 static bool find_batch_duplicates(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)
 {
     struct order *order = queue->io->alloc(queue->io, keyed->count * sizeof *order);

@@ -137,13 +137,13 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue)
     return (uint64_t)now.st_size == file_bytes(queue);
 }
 
-mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int journal_fd, uint64_t end,
+mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,
                                     struct mpq_error *error)
 {
     mpq_io *io = queue->io;
     const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
     mpq_status status = MPQ_OK;
-    if (fd < 0 || write_all_slots(queue, journal_fd, MPQ_DEDUP_JOURNAL, end) != 0 ||
+    if (fd < 0 || write_all_slots(queue, copy_fd, MPQ_DEDUP_SAFETY_COPY, end) != 0 ||
         write_all_slots(queue, fd, 0, end) != 0)
         status =
             mpq_fail_errno(error, "%s: cannot write the deduplication file `keys`", queue->path);

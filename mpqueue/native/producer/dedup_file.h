@@ -27,14 +27,15 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
  * file. */
 bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
 
-/* The offset of the journal in a control file whose header was erased. The journal has the format
- * of the `keys` file, and fits because the deduplication table is larger than that file. */
-#define MPQ_DEDUP_JOURNAL MPQ_CONTROL_MEMBERS
+/* On a full disk, recovery keeps a safety copy of the `keys` file inside the previous control file,
+ * after erasing that file's header. This is the offset of the safety copy. The copy always fits,
+ * because the control file's deduplication table is larger than the `keys` file. */
+#define MPQ_DEDUP_SAFETY_COPY MPQ_CONTROL_MEMBERS
 
 /* Replaces the contents of the file with the keys numbered [1, end), without allocating disk space.
- * The keys are first made durable in the journal, because a crash during the overwrite can lose
+ * The keys are first made durable in the safety copy, because a crash during the overwrite can lose
  * some of the keys in the file. */
-mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int journal_fd, uint64_t end,
+mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,
                                     struct mpq_error *error);
 
 #endif

@@ -269,7 +269,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         struct mpq_error full;
         bool is_full = status == MPQ_FULL;
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
-            if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment will do. */
+            if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment is enough. */
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
             status = claim_kind == MPQ_CLAIM_COPY
                          ? prepare_for_copies(queue, items, count, &attempt.claim, call, error)
@@ -315,10 +315,11 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             break;
         }
     }
-    /* The consumer wakes one producer when it frees space, and each passes the wake-up on. */
+    /* The consumer wakes only one producer when it frees space, so each producer wakes the next. */
     if (waited_for_space && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
-        if (status == MPQ_FULL) /* The flag also records that a put was refused, so keep it set. */
+        /* Keep space_waiting set, because it also records that a put was refused. */
+        if (status == MPQ_FULL)
             (void)mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
     }
     mpq_exit(queue);

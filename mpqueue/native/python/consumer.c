@@ -525,7 +525,7 @@ static PyMethodDef consumer_methods[] = {
     {"reserve", FAST(consumer_reserve),
      "reserve($self, /, timeout=None)\n"
      "--\n\n"
-     "Reserve the ready item with the lowest sequence number.\n\n"
+     "Reserve the next ready item.\n\n"
      "The item stays in the queue until it is acked. If the consumer closes or dies first,\n"
      "the item is delivered again. Its checksums are verified before it is returned.\n\n"
      "Args:\n"

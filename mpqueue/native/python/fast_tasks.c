@@ -130,7 +130,7 @@ static void report_failure(struct tasks_object *tasks)
     PyObject *result = PyObject_CallMethod((PyObject *)tasks, "_get_failed", NULL);
     if (result) {
         PyErr_Restore(type, value, traceback);
-    } else { /* Let the new exception through, because it may be a KeyboardInterrupt. */
+    } else { /* Raise the new exception instead, because it may be a KeyboardInterrupt. */
         Py_XDECREF(type);
         Py_XDECREF(value);
         Py_XDECREF(traceback);
@@ -347,7 +347,7 @@ static PyObject *method_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
         text ? PyObject_CallMethod(descriptor, "__get__", "OO", Py_None, type) : NULL;
     if (!general)
         return NULL;
-    /* The module owns all of this, because a bound method can outlive the descriptor. */
+    /* Store the method's data in the module, because a bound method can outlive the descriptor. */
     struct fast_state *fast = &state->fast[method];
     fast->definition = fast_methods[method];
     fast->definition.ml_doc = text;

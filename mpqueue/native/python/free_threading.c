@@ -22,8 +22,8 @@ static void section_begin(struct section *section, bool lock)
 {
     section->unshared = (PyMutex){0};
     section->was_held = held;
-    /* No other thread runs during finalization, but a daemon thread may have stopped forever just
-     * after the mutex was handed to it. */
+    /* Do not lock during finalization. No other thread runs then, and a daemon thread may have been
+     * stopped forever while it owned the mutex. */
     held = lock && !Py_IsFinalizing();
     PyCriticalSection_BeginMutex(&section->python, held ? &mutex : &section->unshared);
 }
@@ -42,7 +42,7 @@ void section_begin_unlocked(struct section *section)
     PyEval_RestoreThread(PyEval_SaveThread());
 }
 
-/* The mutex may have been handed to a waiting thread, which does not exist in the child. */
+/* Reset the mutex, because its owner may be a thread that does not exist in the child. */
 static void reset_in_child(void)
 {
     if (!held)
@@ -88,7 +88,8 @@ struct pool {
         section_end(&section); \
         return value; \
     }
-/* The garbage collector must not find a dying object while this thread waits for the lock. */
+/* Untrack the object first. Otherwise the garbage collector could visit it, although it is being
+ * deallocated, while this thread waits for the lock. */
 #define DESTRUCTOR(index, name, ...) \
     static void name##_##index(PyObject *object) \
     { \

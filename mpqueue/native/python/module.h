@@ -257,7 +257,8 @@ struct section {
 };
 void section_begin_unlocked(struct section *section);
 void section_end(struct section *section);
-/* These make every function in the tables hold the module lock. Calling them again is harmless. */
+/* These functions wrap every function in a table so that it holds the module lock. They are
+ * idempotent. */
 int methods_add_lock(PyMethodDef *methods);
 int spec_add_lock(PyType_Spec *spec);
 #endif

@@ -374,7 +374,7 @@ static PyMethodDef queue_methods[] = {
      "    The item's sequence number, or None if it was dropped. For a duplicate, the\n"
      "    sequence number of the original is returned once that item is durable.\n\n"
      "Raises:\n"
-     "    Full: No space became available in time, or too many items are delayed.\n"
+     "    Full: No space became available in time.\n"
      "    TooLarge: The item exceeds `max_item` or `max_bytes`.\n"
      "    Sealed: The queue is sealed or this handle is shut down.\n"
      "    Closed: This handle is closed.\n"

@@ -21,7 +21,7 @@ static bool is_orderly_exit(PyObject *error)
 {
     if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit))
         return PyErr_GivenExceptionMatches(error, PyExc_KeyboardInterrupt);
-    /* `except Exception: sys.exit()` reports a failure, although its status is 0. */
+    /* Treat `except Exception: sys.exit()` as a failure, although its exit status is 0. */
     PyObject *context = PyException_GetContext(error);
     const bool after_error = context && PyErr_GivenExceptionMatches(context, PyExc_Exception);
     Py_XDECREF(context);
@@ -90,7 +90,7 @@ bool is_shutdown(PyObject *error)
     if (PyErr_GivenExceptionMatches(error, PyExc_SystemExit) ||
         PyErr_GivenExceptionMatches(error, PyExc_KeyboardInterrupt))
         return is_orderly_exit(error);
-    /* CancelledError is not an Exception. */
+    /* An ordinary Exception cannot be a cancellation, because CancelledError is a BaseException. */
     return !PyErr_GivenExceptionMatches(error, PyExc_Exception) && asyncio_is_stopping();
 }
 

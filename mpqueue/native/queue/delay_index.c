@@ -105,7 +105,7 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
     return position;
 }
 
-/* Returns true if the frame will have a due time that its producer may not have written yet. */
+/* Returns true if the frame is delayed but unpublished, so its due time may not be written yet. */
 static bool is_being_delayed(const struct mpq_frame_info *frame)
 {
     return frame->code == MPQ_CLAIMED && (frame->header.flags & MPQ_FLAG_DELAYED) != 0;

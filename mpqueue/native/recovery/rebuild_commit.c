@@ -213,8 +213,8 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
 }
 
 /* Adds the settled segments below `oldest` to r->held, so that the `retain` option survives a
- * reboot. They become detached segments, which the consumer frees when their period has ended. The
- * newest are preferred, and RETAIN_MARGIN segments remain available for producers. */
+ * reboot. They become detached segments, which the consumer frees when their period has ended. If
+ * they do not all fit, the newest are kept. RETAIN_MARGIN segments are left for producers. */
 static mpq_status retain_settled(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
 {
@@ -284,7 +284,8 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
 }
 
 /* Fails unless a new control file fits on the disk once the previous one and the segments without
- * items have been deleted. The check keeps an open that cannot succeed from starting an epoch. */
+ * items have been deleted. Without this check, an open that is certain to fail would still start a
+ * new epoch. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {

@@ -4,8 +4,9 @@
  * I1. A key from the file is used only if its item is below the window start.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order.
- * I4. While `keys` is overwritten in place, its new contents are durable in the journal. A repeated
- *     rebuild finds the same keys, so it writes the same journal. */
+ * I4. While `keys` is overwritten in place, its new contents are durable in a safety copy (see
+ *     producer/dedup_file.h). A repeated rebuild finds the same keys, so it writes the same
+ *     copy. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdlib.h>
@@ -118,9 +119,10 @@ static mpq_status read_file(struct mpq_rebuild_state *r, struct key_list *key_li
     return status;
 }
 
-/* Adds the keys in the journal that an interrupted rebuild may have left in the control file. */
-static mpq_status read_journal(struct mpq_rebuild_state *r, struct key_list *key_list,
-                               struct mpq_error *error)
+/* Adds the keys from the safety copy that an interrupted rebuild may have left in the control
+ * file. */
+static mpq_status read_safety_copy(struct mpq_rebuild_state *r, struct key_list *key_list,
+                                   struct mpq_error *error)
 {
     struct mpq_control head;
     uint64_t bytes, other_data = 0;
@@ -128,7 +130,7 @@ static mpq_status read_journal(struct mpq_rebuild_state *r, struct key_list *key
     mpq_status status = mpq_control_open(r->queue, &head, &bytes, &fd, error);
     if (fd < 0)
         return status;
-    if (head.magic == 0 && read_records(r, key_list, fd, MPQ_DEDUP_JOURNAL, &other_data) != 0)
+    if (head.magic == 0 && read_records(r, key_list, fd, MPQ_DEDUP_SAFETY_COPY, &other_data) != 0)
         status = mpq_fail_errno(error, "%s: cannot read the control file", r->queue->path);
     r->queue->io->close(r->queue->io, fd);
     return status;
@@ -174,7 +176,7 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
     const uint64_t last = mpq_max64(r->last, MPQ_POSITION_GEN(r->window_position));
     mpq_status status = read_file(r, key_list, found, error);
     if (status == MPQ_OK)
-        status = read_journal(r, key_list, error);
+        status = read_safety_copy(r, key_list, error);
     for (uint32_t i = 0; i < found->count && found->list[i] <= last && status == MPQ_OK; i++) {
         struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
         if (segment == NULL)

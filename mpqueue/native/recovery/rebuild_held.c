@@ -53,7 +53,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
             r->settled_marks = mpq_max64(r->settled_marks, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
-        /* A failed flush can leave marks unwritten in clean pages. The next consumer syncs them. */
+        /* After a failed flush, pages with unwritten marks can appear clean. Make them dirty again,
+         * so that the next consumer's sync writes them. */
         if (r->options->poisoned && !r->options->dry_run && mpq_mark_code(header->state) != 0)
             mpq_redirty(segment, iter.offset, iter.next);
         if (!mpq_mark_is_held(header->state, settled_marks))

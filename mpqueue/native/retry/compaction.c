@@ -148,8 +148,8 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
     return complete;
 }
 
-/* Delays the items of a failed batch again. The heap has room for them unless other items were
- * delayed in the meantime. */
+/* Returns the items to the delay heap after their move has failed. The heap has room for them
+ * unless other items were delayed in the meantime. */
 static void abort_batch(struct mpq_consumer *consumer, const struct copies *copies)
 {
     mpq_io *io = consumer->queue->io;
@@ -158,7 +158,8 @@ static void abort_batch(struct mpq_consumer *consumer, const struct copies *copi
         struct mpq_entry *entry = mpq_entry_of(consumer, copies->seqs[i]);
         if (entry->seq != copies->seqs[i] || entry->state != MPQ_ENTRY_MOVING)
             continue;
-        if (!mpq_heap_reserve(io, &consumer->delays)) { /* The next consumer delivers the item. */
+        /* Out of memory: leave the item to the next consumer. */
+        if (!mpq_heap_reserve(io, &consumer->delays)) {
             struct mpq_error error;
             (void)mpq_fail_memory(consumer, &error);
             mpq_defer_error_locked(consumer, &error);

@@ -274,7 +274,8 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
 }
 
 /* Gives an item whose move failed one more attempt, if the consumer is ordered. Later items must
- * not overtake it, because a sink would then take it for a duplicate. Returns true if it did so. */
+ * not overtake it, because a sink would then discard it as a duplicate. Returns true if it did
+ * so. */
 static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);

@@ -16,10 +16,10 @@
 #include "ack/order.h"
 #include "ack/timer.h"
 
-#define BACKOFF UINT64_MAX /* a delay that stands for the queue's backoff */
+#define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
 #define SEPARATE_ATTEMPTS 3u
 
-/* Shortens a delay by a random part of up to `millionths`. */
+/* Shortens a delay by a random fraction of at most `millionths` / 1,000,000. */
 static uint64_t with_jitter(struct mpq_queue *queue, uint64_t ns, uint64_t millionths)
 {
     uint32_t random = 0;
@@ -152,8 +152,8 @@ mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_
     const mpq_status status =
         nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
              mpq_min64(delay_ns, BACKOFF - 1), error);
-    /* The nack has succeeded even if the sync fails. The item is then merely due early after a
-     * power failure, and the next ack reports the error. */
+    /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
+     * power cut. The next ack reports the sync error. */
     if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {
         MPQ_UNUSED const mpq_status synced = mpq_consumer_sync(consumer, NULL);
     }

@@ -29,8 +29,8 @@
 #define SPINS 100
 
 /* A producer yields the CPU after finding the lock busy this many times. Competing producers spend
- * most of their time moving the cache lines of the lock and the tail between cores, so the CPU is
- * better used by another process, typically the consumer. */
+ * most of their time moving the cache lines of the lock and the tail between cores, so it is better
+ * to let another process run, typically the consumer. */
 #define CONTENTIONS_PER_YIELD 4
 
 static bool swap_owner(struct mpq_queue *queue, uint64_t expected, uint64_t mine)

@@ -26,7 +26,7 @@ from rich.progress import BarColumn, Progress
 
 import mpqueue
 from mpqueue.cli.commands.demo import workers
-from mpqueue.cli.commands.demo.workers import Job, Ledger
+from mpqueue.cli.commands.demo.workers import Job, ProgressFile
 from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
 
 EXAMPLES = """\
@@ -101,7 +101,7 @@ class Demo:
         self._digests = digests
         self._size = size
         self._total = sum(job.totals)
-        self._ledgers = [Ledger(job.work, index) for index in range(PRODUCERS)]
+        self._progress_files = [ProgressFile(job.work, index) for index in range(PRODUCERS)]
         self._kills = {"producer": 0, "consumer": 0}
         job.log.touch()
 
@@ -123,7 +123,7 @@ class Demo:
                 delivered = self._job.log.stat().st_size // workers.RECORD.size
                 show_progress(self._put_counts()[1], delivered)
                 # Kill one producer and the consumer when each has done a third of its work.
-                own = self._ledgers[VICTIM].read()[1]
+                own = self._progress_files[VICTIM].read()[1]
                 if 3 * own >= totals[VICTIM] > 1 and not self._kills["producer"]:
                     self._kill(producers[VICTIM], "producer")
                     producers[VICTIM] = self._start(workers.produce, VICTIM, -1)
@@ -148,7 +148,7 @@ class Demo:
 
     def _put_counts(self) -> tuple[int, int]:
         """Return how many lines the producers have passed to put, and how many were stored."""
-        attempted, accepted = zip(*(ledger.read() for ledger in self._ledgers), strict=True)
+        attempted, accepted = zip(*(file.read() for file in self._progress_files), strict=True)
         return sum(attempted), sum(accepted)
 
     def _result(self, seconds: float) -> dict[str, Any]:

@@ -1,9 +1,9 @@
 """The demo's producer and consumer processes.
 
 The workers record their progress in files, which survive SIGKILL. A producer updates its progress
-file (the ledger) before and after each put. A line counts as accepted once its put has returned. A
-restarted producer resumes after the last accepted line, so the interrupted batch may be put twice.
-The consumer logs each item before acking it, so every acked item is in the log.
+file before and after each put. A line counts as accepted once its put has returned. A restarted
+producer resumes after the last accepted line, so the interrupted batch may be put twice. The
+consumer logs each item before acking it, so every acked item is in the log.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ def digest(line: bytes) -> int:
     return int.from_bytes(blake2b(line, digest_size=8).digest(), "little")
 
 
-class Ledger:
+class ProgressFile:
     """A file that records how many lines a producer has passed to put and how many succeeded."""
 
     def __init__(self, work: Path, producer: int) -> None:
-        """Open the ledger, creating it if necessary."""
-        self._descriptor = os.open(work / f"ledger-{producer}", os.O_RDWR | os.O_CREAT, 0o600)
+        """Open the file, creating it if necessary."""
+        self._descriptor = os.open(work / f"progress-{producer}", os.O_RDWR | os.O_CREAT, 0o600)
 
     def read(self) -> tuple[int, int]:
         """Return the numbers of attempted and accepted lines."""
@@ -84,17 +84,17 @@ def produce(job: Job, producer: int, stop_at: int) -> None:
 
     Unless `stop_at` is negative, pause after that many lines and wait to be killed.
     """
-    ledger = Ledger(job.work, producer)
-    attempted, accepted = ledger.read()
+    progress_file = ProgressFile(job.work, producer)
+    attempted, accepted = progress_file.read()
     lines = islice(enumerate(lines_of(job.files[producer])), accepted, job.totals[producer])
     bodies = (TAG.pack(producer, number) + line for number, line in lines)
     with mpqueue.Queue(job.queue, create=False) as queue:
         while batch := list(islice(bodies, job.batch)):
             attempted += len(batch)
-            ledger.write(attempted, accepted)
+            progress_file.write(attempted, accepted)
             queue.put_many(batch, atomic=False)
             accepted += len(batch)
-            ledger.write(attempted, accepted)
+            progress_file.write(attempted, accepted)
             if 0 <= stop_at <= accepted:
                 _wait_to_be_killed()
 

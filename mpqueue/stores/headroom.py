@@ -1,8 +1,8 @@
 """Disk space that an on-disk store sets aside, so that it can be drained on a full disk.
 
-A database needs space even to delete a key. The store therefore preallocates a file, and shrinks it
-whenever a commit that adds no items fails for lack of space. A put must first restore the file's
-full size.
+A database needs space even to delete a key. The store therefore preallocates a headroom file, and
+shrinks it whenever a commit that adds no items fails for lack of space. A put must first restore
+the file's full size.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _FILESYSTEM_OWN = 16 << 20  # ext4 withholds up to this much free space even fro
 _ITEM_KEYS = (ITEMS, DEAD_LETTERS)
 
 
-class Reserve:
-    """The reserve file of a store. No descriptor is kept open, so daemonizing does not affect it.
+class Headroom:
+    """The headroom file of a store. No descriptor is kept open, so daemonizing does not affect it.
 
     Args:
-        store: The store's file or directory, whose owner and mode the reserve file gets.
+        store: The store's file or directory, whose owner and mode the headroom file gets.
         path: The file, which the first put creates.
         size: The minimum size in bytes. The file is larger after a large put.
         to_open: The free bytes that the database needs to open.
@@ -47,7 +47,7 @@ class Reserve:
         return 1 << 62
 
     def prepare_open(self) -> None:
-        """Shrink the reserve file if the disk lacks the space to open the database.
+        """Shrink the headroom file if the disk lacks the space to open the database.
 
         The store must be locked.
         """
@@ -75,9 +75,9 @@ class Reserve:
         write: Callable[[], None],
         reusable: Callable[[], int],
     ) -> None:
-        """Call `write`. If the disk is full, shrink the reserve file and try again.
+        """Call `write`. If the disk is full, shrink the headroom file and try again.
 
-        A commit that adds items must first restore the reserve file's full size and cannot use its
+        A commit that adds items must first restore the headroom file's full size and cannot use its
         space, unless unused pages in the database make up the difference.
 
         Args:
@@ -95,8 +95,8 @@ class Reserve:
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # A database may grow into the reserve while it is drained, and does not shrink. Its
-            # unused pages then count in place of the space that the reserve file has lost.
+            # A database may take over released headroom while it is drained, and never gives that
+            # space back. Its unused pages then count toward the headroom.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)
@@ -129,7 +129,7 @@ class Reserve:
                 os.ftruncate(fd, self._size)  # This also undoes a partial allocation.
                 os.close(fd)
         except OSError as error:
-            # After any other error, such as dropped privileges, the store works without a reserve.
+            # After any other error, such as dropped privileges, the store works without headroom.
             return error.errno not in (errno.ENOSPC, errno.EDQUOT)
         return True
 
