@@ -43,11 +43,20 @@ class Control:
         """The number of lock takeovers from dead owners since the file was created."""
         return self._word(_TAKEOVERS)
 
+    def _generations(self) -> list[int]:
+        return [int(path.name[-12:]) for path in self._queue.glob("segment-*")]
+
+    @property
+    def in_ring(self) -> int:
+        """The number of segment files in the ring, which `max_segments` limits."""
+        oldest = self._word(_OLDEST)
+        return sum(generation >= oldest for generation in self._generations())
+
     @property
     def detached(self) -> int:
         """The number of segment files below the ring, but at most one for each held item."""
         oldest, record = self._word(_OLDEST), self._word(_RECORD_SELECT) % 2
-        files = sum(int(path.name[-12:]) < oldest for path in self._queue.glob("segment-*"))
+        files = sum(generation < oldest for generation in self._generations())
         return min(files, self._word(_HELD_ITEMS + record * layout.CONSUMER_RECORD.size))
 
     def incarnations(self) -> dict[int, int]:

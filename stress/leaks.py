@@ -8,6 +8,7 @@ peaks are ignored. SLACK allows for one or two additional segments.
 from __future__ import annotations
 
 import os
+from collections.abc import Set
 from pathlib import Path
 from statistics import median_low
 
@@ -15,18 +16,30 @@ SLACK = {"descriptors": 4, "mappings": 12, "resident KiB": 12_288, "files": 8}
 _SAMPLES_AT_LEAST = 8
 
 
-def sample(pid: int) -> dict[str, int]:
-    """Return the resource usage of a process, or an empty dict if it has exited."""
+def sample(pid: int, queue: Path) -> dict[str, int]:
+    """Return the resource usage of a process that uses `queue`, or {} if it has exited."""
     process = Path(f"/proc/{pid}")
+    with os.scandir(queue) as entries:
+        segments = {entry.inode() for entry in entries if entry.name.startswith("segment-")}
     try:
         status = (process / "status").read_text()
         return {
             "descriptors": len(os.listdir(process / "fd")),
-            "mappings": len((process / "maps").read_text().splitlines()),
+            "mappings": count_mappings((process / "maps").read_text(), segments),
             "resident KiB": int(status.partition("VmRSS:")[2].split()[0]),
         }
     except (OSError, IndexError):
         return {}
+
+
+def count_mappings(maps: str, segments: Set[int]) -> int:
+    """Count the lines of /proc/PID/maps, except for one mapping of each inode in `segments`.
+
+    The number of segments follows the backlog, which depends on the load of the machine. A second
+    mapping of a segment does count, and so does a mapping of a deleted one.
+    """
+    inodes = [int(line.split()[4]) for line in maps.splitlines()]
+    return len(inodes) - len(segments & set(inodes))
 
 
 def sample_queue(queue: Path) -> dict[str, int]:

@@ -20,6 +20,7 @@ from pathlib import Path
 import mpqueue
 from leaks import LeakMonitor, sample, sample_queue
 
+BACKLOG = 20_000  # The producer pauses above this depth, so that a backlog cannot look like a leak.
 BATCH = 1_000
 ITEMS = 10_000_000
 NUMBER = struct.Struct("<Q")
@@ -29,6 +30,8 @@ def _produce(path: Path, items: int) -> None:
     with mpqueue.Queue(path, create=False) as q:
         for first in range(0, items, BATCH):
             last = min(first + BATCH, items)
+            while len(q) > BACKLOG:
+                time.sleep(0.001)
             q.put_many([NUMBER.pack(n) + bytes(n % 100) for n in range(first, last)])
         q.seal()
 
@@ -75,7 +78,7 @@ def main(items: int) -> int:
     failed = False
     while running:
         for pid, monitor in running.items():
-            monitor.add(sample(pid))
+            monitor.add(sample(pid, path))
         monitors[-1].add(sample_queue(path))
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid:

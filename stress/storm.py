@@ -294,16 +294,13 @@ class Storm:
 
     def _sample(self) -> None:
         """Sample the resource usage of the long-lived processes and the queue directory."""
-        # Detached segments are not a leak. Their number grows with the number of waiting retries,
-        # and the consumer maps each such segment.
-        control = Control(self.queue)
-        detached = control.detached
-        control.close()
         for child in self.children.of("steady-producer", "steady-consumer"):
-            if (usage := sample(child.pid)) and child.kind == "steady-consumer":
-                usage["mappings"] -= detached
-            self.monitors[child.kind].add(usage)
-        self.monitors["queue"].add({"files": sample_queue(self.queue)["files"] - detached})
+            self.monitors[child.kind].add(sample(child.pid, self.queue))
+        # The segments that hold the backlog are not a leak, however many there are.
+        control = Control(self.queue)
+        needed = control.in_ring + control.detached
+        control.close()
+        self.monitors["queue"].add({"files": sample_queue(self.queue)["files"] - needed})
 
     def _inject_faults(self) -> None:
         started_at = self.progress_at = time.monotonic()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from leaks import SLACK, LeakMonitor, sample, sample_queue
+from leaks import SLACK, LeakMonitor, count_mappings, sample, sample_queue
 
 
 def _monitor(name: str, values: list[int]) -> LeakMonitor:
@@ -35,10 +35,15 @@ def test_too_few_samples_is_an_error() -> None:
 
 
 def test_sampling_reflects_resource_usage(tmp_path: Path) -> None:
-    before = sample(os.getpid())
+    before = sample(os.getpid(), tmp_path)
     assert before["mappings"] > 0
     assert before["resident KiB"] > 0
     with open(tmp_path / "file", "w"):
-        assert sample(os.getpid())["descriptors"] == before["descriptors"] + 1
+        assert sample(os.getpid(), tmp_path)["descriptors"] == before["descriptors"] + 1
     assert sample_queue(tmp_path) == {"files": 1}
-    assert sample(2**22 + 1) == {}
+    assert sample(2**22 + 1, tmp_path) == {}
+
+
+def test_only_repeated_and_deleted_mappings_of_a_segment_count() -> None:
+    live, deleted = "0-1 rw-s 0 0:1 7 /q/a\n", "0-1 rw-s 0 0:1 8 /q/b (deleted)\n"
+    assert [count_mappings(maps, {7}) for maps in (live, live + live, live + deleted)] == [0, 1, 1]
