@@ -76,7 +76,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         """
         with self._lock:
             self._check()
-            if seq > self._cursor:
+            if seq > self._read_seq:
                 raise OutOfRange(
                     f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
                     "acked"

@@ -56,7 +56,7 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             consumer_pid=0 if consumer is None else queue._pid,
             reserved_items=0 if consumer is None else len(consumer._in_flight),
             delayed_items=queue._count_delayed(),
-            read_seq=queue._oldest if consumer is None else consumer._cursor,
+            read_seq=queue._oldest if consumer is None else consumer._read_seq,
         )
         oldest_is_delayed = oldest is not None and oldest[0] in queue._delays
     if oldest is not None:
