@@ -1,7 +1,7 @@
 """Types of the private C extension. Its public methods are inherited by the mpqueue classes."""
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import CodeType, GenericAlias, TracebackType
 from typing import Any, Final, Generic, Literal, NoReturn, Self, SupportsIndex, final, overload
 
@@ -455,6 +455,7 @@ class Reserved:
     def _offsets(self) -> memoryview[int]: ...
     @property
     def _stride(self) -> int: ...
+    def __iter__(self) -> Iterator[bytes]: ...
     def ack(
         self,
         which: SupportsIndex | slice | Iterable[SupportsIndex] | None = None,

@@ -20,16 +20,18 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Self, TypeVar
 
+from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
+from mpqueue._native import body_of
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, Poisoned, StaleItem
-from mpqueue.pipeline import identity
+from mpqueue.pipeline import _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
 
@@ -173,7 +175,8 @@ class Inbox:
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
                         held.remove(item)
-                yield list(fresh.values())
+                with self._refusing_copies(fresh):
+                    yield list(fresh.values())
         except BaseException:
             for item in held:
                 if not item.settled:
@@ -192,6 +195,25 @@ class Inbox:
                 "transaction was committed. Extend the lease if necessary, and leave the ack to "
                 "the block"
             )
+
+    @contextlib.contextmanager
+    def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
+        """Make this thread's puts raise if the inbox would later discard them as duplicates."""
+
+        def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
+            same_queue = queue._files_uuid == self._consumer.queue._files_uuid
+            if same_queue and _once_id(body_of(body), headers) in identities:
+                raise ValueError(
+                    f"{queue.path}: this put has the `once-id` header of the item being processed, "
+                    "so the inbox would discard it as a duplicate; nothing was put. Raise an "
+                    "exception to retry the item, or put it without that header"
+                )
+
+        previous, retries.this_thread.check = retries.this_thread.check, check
+        try:
+            yield
+        finally:
+            retries.this_thread.check = previous
 
     def _key(self, item: Item[Any]) -> tuple[str, str]:
         return self._consumer.queue._files_uuid, identity(item)

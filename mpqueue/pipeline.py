@@ -40,12 +40,13 @@ def identity(item: Item[Any]) -> str:
         The `once-id` header, or `item.id` if that header is absent or mpqueue generated it for a
         different body or different headers.
     """
-    headers = item.headers
+    return _once_id(item.body, item.headers) or item.id
+
+
+def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
     key = headers.get(ONCE_ID)
     checked_key, _, digest = headers.get(_CHECK, "").rpartition(":")
-    if not key or (checked_key == key and digest != _digest(item.body, headers)):
-        return item.id
-    return key
+    return None if checked_key == key and digest != _digest(body, headers) else key
 
 
 def _digest(body: bytes, headers: Mapping[str, str]) -> str:

@@ -13,8 +13,10 @@ class ReservedBatch(_native.Reserved):
 
     ack() and nack() settle all remaining items, or only those at the given positions. A `with`
     block acks on success and nacks on an exception. If an orderly shutdown ends the block, the
-    deliveries do not count as attempts; see `Item`. If the batch is garbage-collected, its
-    unsettled items are redelivered and a RuntimeWarning is issued.
+    deliveries do not count as attempts; see `Item`. If a loop over the batch ends before an
+    unsettled item, the block returns the unsettled items to the queue and raises `UnsettledItem`.
+    If the batch is garbage-collected, its unsettled items are redelivered and a RuntimeWarning is
+    issued.
     """
 
     __module__ = "mpqueue"

@@ -6,11 +6,13 @@ import contextlib
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
+from threading import get_ident
 from typing import Any, Generic, Self
 
 from typing_extensions import TypeVar
 
 from mpqueue import stores
+from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import is_shutdown
 from mpqueue._util.yield_check import refuse_yield
@@ -32,6 +34,7 @@ class Delivery:
     acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
+    thread: int = 0  # The thread that did so last.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -102,7 +105,14 @@ class StoreItem(Generic[T]):
         """The deduplication key that was passed to the put, or None."""
         key = extension.unpack(self._start().extension).get(layout.EXT_KEY)
         cipher = self._consumer.queue._cipher
-        return key if key is None or cipher is None else cipher.decrypt_key(key)
+        if key is not None and cipher is not None:
+            key = cipher.decrypt_key(key)
+        # Python shares one-byte objects, so their identity does not reveal a retry.
+        if key is not None and len(key) > 1 and self._delivery is not None:
+            if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
+                retries.this_thread.key = last
+            return retries.this_thread.key[0]
+        return key
 
     @property
     def settled(self) -> bool:
@@ -117,6 +127,7 @@ class StoreItem(Generic[T]):
         """Return the entry, and record that this delivery must now count as an attempt."""
         if self._delivery is not None:
             self._delivery.started = True
+            self._delivery.thread = get_ident()
         return self._entry
 
     def ack(self, durable: bool = False) -> None:

@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, overload
 from typing_extensions import TypeVar
 
 from mpqueue import _native
+from mpqueue._core import retries
 from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
+from mpqueue._util.call_stack import running_loop
 from mpqueue.exceptions import (
     Closed,
     FlushFailed,
@@ -66,6 +68,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     _waiting: list[Put]
     _counters: Counters
     _dedup: DedupWindow
+    uuid: str
     _delays: Delays
     _guard: ReentryGuard
     _state_lock: threading.RLock
@@ -76,6 +79,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     if TYPE_CHECKING:
 
         def _check(self, writes: bool = False) -> None: ...
+        def _own_consumer(self) -> Any: ...
 
     @overload
     def put(
@@ -131,8 +135,13 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         body = _native.body_of(item if self._encode is None else self._encode(item))
         try:
             extension = entries.pack_headers(headers) + entries.pack_delay(delay)
+            if headers:
+                retries.check_put(self, body, headers)
             if key is not None:
-                return self._append_keyed([(body, extension)], [checked(key)], wait)[0]
+                seq = self._append_keyed([(body, extension)], [checked(key)], wait)[0]
+                if delay and self._is_processing(seq):
+                    raise retries.same_key(self.path)
+                return seq
             return self._put([(body, extension)], wait).first
         except Full:
             if drop:
@@ -261,6 +270,12 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _check_key(self, key: object) -> None:
         self._dedup.hashes([checked(key)], self.path)
 
+    def _is_processing(self, seq: int) -> bool:
+        """Return whether the caller is processing the item `seq`."""
+        consumer = self._own_consumer()
+        delivery = consumer and consumer._in_flight.get(seq)
+        return bool(delivery and delivery.thread == threading.get_ident() and not running_loop())
+
     def _append_keyed(
         self,
         bodies: Sequence[tuple[bytes, bytes]],
@@ -268,6 +283,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         timeout: float | None,
     ) -> list[int]:
         """Put the items that are not duplicates, and return a sequence number for every item."""
+        delivered, uuid = retries.this_thread.key
+        if delivered and uuid == self.uuid and any(key is delivered for key in keys):
+            raise retries.same_key(self.path)
         cipher = self._cipher
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
         hashes = self._dedup.hashes(stored, self.path)

@@ -37,8 +37,7 @@ static bool is_handling_exception(void)
     return handling;
 }
 
-/* Returns false only if this thread is certainly not running an asyncio event loop. */
-static bool may_run_loop(struct state *state)
+bool may_run_loop(struct state *state)
 {
     if (!state->running_loop) {
         PyObject *modules = PyImport_GetModuleDict();

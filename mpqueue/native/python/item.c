@@ -190,6 +190,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = 0;
+    self->thread = UNLIKELY(item->ext_length) ? PyThread_get_thread_ident() : 0;
     self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = self->started = 0;
     item_link(self);
@@ -314,6 +315,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     self->started = 1;
+    if (UNLIKELY(self->ext))
+        self->thread = PyThread_get_thread_ident();
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
@@ -463,6 +466,11 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
+    /* A put may reuse the key of an item that was only peeked at, or whose key has a prefix. */
+    if (result == stored && (!self->settled || self->acked)) {
+        Py_DECREF(result);
+        result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));
+    }
     Py_DECREF(stored);
     return result;
 }

@@ -163,6 +163,7 @@ struct item_object {
      * It is used to reject a second output with the same destination and part. */
     PyObject *outputs;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
+    unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
@@ -190,6 +191,8 @@ struct reserved_object {
     size_t length; /* run only: the size of each body */
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
+    size_t reached; /* the number of leading items that the application has read one by one */
+    char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
 };
@@ -302,6 +305,8 @@ int yield_refuse(struct state *state);
 
 extern PyType_Spec tasks_spec;
 extern PyType_Spec fast_method_spec;
+/* Returns false only if this thread is certainly not running an asyncio event loop. */
+bool may_run_loop(struct state *state);
 PyObject *queue_set_tasks(PyObject *object, PyObject *tasks);
 
 /* ---- error.c */
@@ -445,6 +450,15 @@ PyObject *queue_check_key(PyObject *object, PyObject *key);
 /* Implements put_many(keys=...). Returns a list with the sequence number of each item. */
 PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, PyObject *key_list,
                           bool atomic, uint64_t timeout);
+
+/* ---- put_retry.c */
+
+/* Returns a copy of an item's key for Item.key, and remembers it for retry_key_refuse(). */
+PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
+/* These functions raise ValueError and return -1 if the put is a retry that would be lost. */
+int retry_key_refuse(struct state *state, PyObject *key, const char *path);
+int retry_delayed_refuse(const struct handle *handle, uint64_t seq);
+int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
 
 /* ---- delay.c */
 

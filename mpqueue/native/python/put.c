@@ -117,13 +117,17 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
 }
 
 static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
-                         bool drop, bool keyed)
+                         bool drop, bool keyed, bool delayed)
 {
     uint64_t seq, ticket;
     struct mpq_error error;
-    mpq_status status = UNLIKELY(keyed)
-                            ? dedup_claim(self, in, timeout, true, &seq, NULL, &ticket, &error)
-                            : one_claim(self, in, timeout, &seq, &ticket, &error);
+    bool duplicate = false;
+    mpq_status status =
+        UNLIKELY(keyed) ? dedup_claim(self, in, timeout, true, &seq, &duplicate, &ticket, &error)
+                        : one_claim(self, in, timeout, &seq, &ticket, &error);
+    if (UNLIKELY(duplicate && delayed) && (status == MPQ_OK || status == MPQ_FLUSH) &&
+        retry_delayed_refuse(self->handle, seq) < 0)
+        return NULL;
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
         if (UNLIKELY(status == MPQ_INTERRUPTED))
@@ -159,14 +163,15 @@ static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_
     if (body_borrow(self->state, object, &in, &view) == 0) {
         const bool keyed = key && key != Py_None;
         if ((!headers || headers == Py_None ||
-             headers_encode(headers, &ext, &in.ext_length) == 0) &&
+             (headers_encode(headers, &ext, &in.ext_length) == 0 &&
+              retry_headers_refuse((PyObject *)self, object, headers) == 0)) &&
             (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
             delay_append(delay, &ext, &in) == 0) {
             in.ext = ext;
             /* Check that the queue is open only now, because the steps above can run Python code
              * that closes it. */
             if (LIKELY(handle_if_open(self) != NULL))
-                result = one_put(self, &in, timeout, drop, keyed);
+                result = one_put(self, &in, timeout, drop, keyed, delay != 0);
         }
         PyMem_Free(ext);
         if (view.obj)
@@ -183,7 +188,7 @@ static inline PyObject *plain_put(struct queue_object *self, PyObject *object, u
         return object_put(self, object, timeout, false, NULL, NULL, 0);
     const struct mpq_item_in in = {.body = PyBytes_AsString(object),
                                    .length = (uint32_t)Py_SIZE(object)};
-    return handle_if_open(self) ? one_put(self, &in, timeout, false, false) : NULL;
+    return handle_if_open(self) ? one_put(self, &in, timeout, false, false, false) : NULL;
 }
 
 static int on_full_parse(struct state *state, PyObject *object, bool *drop)

@@ -39,6 +39,8 @@ static PyObject *key_stored(const struct handle *handle, PyObject *key)
     size_t length;
     if (key_bytes(key, &bytes, &length) < 0)
         return NULL;
+    if (handle && retry_key_refuse(handle->state, key, mpq_path(handle->queue)) < 0)
+        return NULL;
     if (handle && handle->cipher)
         return PyObject_CallMethod(handle->cipher, "encrypt_key", "y#", bytes, (Py_ssize_t)length);
     return PyBytes_Check(key) ? Py_NewRef(key)

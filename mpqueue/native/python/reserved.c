@@ -381,6 +381,32 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
+/* Returns true if the application left a loop over the batch before an unsettled item. */
+static bool has_unread_item(const struct reserved_object *self)
+{
+    for (size_t i = self->reached; self->iterated && i < self->count; i++)
+        if (!self->done || !self->done[i])
+            return true;
+    return false;
+}
+
+static PyObject *refuse_unread(struct reserved_object *self)
+{
+    nack_remaining(self, OUTCOME_RELEASE);
+    PyObject *module = PyImport_ImportModule("mpqueue.exceptions");
+    PyObject *kind = module ? PyObject_GetAttrString(module, "UnsettledItem") : NULL;
+    if (kind)
+        PyErr_Format(kind,
+                     "%s: the loop over a batch ended after %zu of its %zu items, so the `with` "
+                     "block returned the unsettled items to the queue instead of acking them. "
+                     "Before leaving the loop, call batch.nack(slice(position, None)) for the "
+                     "unprocessed items, or batch.ack() if all are finished",
+                     mpq_path(self->role->handle->queue), self->reached, self->count);
+    Py_XDECREF(module);
+    Py_XDECREF(kind);
+    return NULL;
+}
+
 static PyObject *reserved_exit(PyObject *object, PyObject *args)
 {
     struct reserved_object *self = (struct reserved_object *)object;
@@ -396,6 +422,8 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
+    if (!self->settled && !self->rejected && has_unread_item(self))
+        return refuse_unread(self);
     if (!self->settled &&
         settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
         return NULL;
@@ -414,6 +442,12 @@ static Py_ssize_t reserved_length(PyObject *object)
     return (Py_ssize_t)((struct reserved_object *)object)->count;
 }
 
+static PyObject *reserved_iter(PyObject *object)
+{
+    ((struct reserved_object *)object)->iterated = 1;
+    return PySeqIter_New(object);
+}
+
 static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
 {
     struct reserved_object *self = (struct reserved_object *)object;
@@ -421,6 +455,7 @@ static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
         return PyErr_Format(PyExc_IndexError,
                             "position %zd is out of range for a batch of %zu items", index,
                             self->count);
+    self->reached += (size_t)index == self->reached;
     Py_buffer view; /* prevents another thread from resizing the buffer during the copy */
     if (PyObject_GetBuffer(self->data, &view, PyBUF_SIMPLE) < 0)
         return NULL;
@@ -533,6 +568,7 @@ static PyType_Slot reserved_slots[] = {
     {Py_tp_methods, reserved_methods},
     {Py_tp_members, reserved_members},
     {Py_tp_getset, reserved_attributes},
+    {Py_tp_iter, reserved_iter},
     {Py_sq_length, reserved_length},
     {Py_sq_item, reserved_item},
     {0, NULL},

@@ -1,0 +1,36 @@
+"""Refuse a put that retries an item but would be discarded as its duplicate.
+
+native/python/put_retry.c states the rules and applies them to `Queue`. This module has the parts
+that an inbox and `StoreQueue` need.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+
+class _PerThread(threading.local):
+    # While an inbox block runs, a function that checks each put with a `once-id` header.
+    check: Callable[[Any, Any, Mapping[str, str]], None] | None = None
+    # The object that StoreItem.key returned last, and the UUID of its queue.
+    key: tuple[bytes | None, str] = (None, "")
+
+
+this_thread = _PerThread()
+
+
+def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
+    """Raise ValueError if the inbox in this thread would discard the new item as a duplicate."""
+    if this_thread.check is not None:
+        this_thread.check(queue, body, headers)
+
+
+def same_key(path: str) -> ValueError:
+    """Return the error for a retry that has the deduplication key of the original item."""
+    return ValueError(
+        f"{path}: this put has the deduplication key of the item being processed, so it would be "
+        "discarded as a duplicate; nothing was put. Retry the item with item.nack(delay=...), or "
+        "put it with a different key"
+    )

@@ -1,0 +1,74 @@
+/* put_retry.c - Refuse a put that retries an item but would be discarded as its duplicate.
+ *
+ * The application would go on to ack the original item, and the job would be lost. An ordinary
+ * duplicate must still succeed, so a put counts as a retry only in these cases:
+ *
+ * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
+ * - It has a delay, and it duplicates an item that this thread is processing.
+ * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py. */
+#include "python/module.h"
+
+static int refuse(const char *path)
+{
+    return FAIL(PyExc_ValueError,
+                "%s: this put has the deduplication key of the item being processed, so it would "
+                "be discarded as a duplicate; nothing was put. Retry the item with "
+                "item.nack(delay=...), or put it with a different key",
+                path);
+}
+
+/* Returns the key that Item.key last returned in this thread, if it was for the queue at `path`. */
+static PyObject *last_key(struct state *state, const char *path)
+{
+    PyObject *thread = PyThreadState_GetDict();
+    PyObject *last = thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : NULL;
+    const bool found = last && strcmp(PyBytes_AsString(PyTuple_GetItem(last, 1)), path) == 0;
+    return found ? PyTuple_GetItem(last, 0) : NULL;
+}
+
+PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path)
+{
+    PyObject *previous = last_key(state, path);
+    if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
+        return Py_NewRef(previous);
+    /* Return a copy with an identity of its own, because Python shares one-byte objects. */
+    const Py_ssize_t size = PyBytes_Size(key);
+    PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
+    if (!copy)
+        return NULL;
+    memcpy(PyBytes_AsString(copy), PyBytes_AsString(key), (size_t)size);
+    PyObject *thread = PyThreadState_GetDict(), *last = Py_BuildValue("(Oy)", copy, path);
+    if (!last || (thread && PyDict_SetItem(thread, (PyObject *)state->item_type, last) < 0))
+        Py_CLEAR(copy);
+    Py_XDECREF(last);
+    return copy;
+}
+
+int retry_key_refuse(struct state *state, PyObject *key, const char *path)
+{
+    return last_key(state, path) == key ? refuse(path) : 0;
+}
+
+int retry_delayed_refuse(const struct handle *handle, uint64_t seq)
+{
+    /* In an event loop, the put may come from a task that has nothing to do with the item. */
+    if (may_run_loop(handle->state))
+        return 0;
+    for (const struct item_object *item = handle->items; item; item = item->next)
+        if (item->seq == seq && item->thread == PyThread_get_thread_ident() && !item->settled &&
+            item->started)
+            return refuse(mpq_path(handle->queue));
+    return 0;
+}
+
+int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)
+{
+    if (!PyDict_Check(headers) || !PyDict_GetItemString(headers, "once-id"))
+        return 0;
+    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    PyObject *result =
+        module ? PyObject_CallMethod(module, "check_put", "OOO", queue, body, headers) : NULL;
+    Py_XDECREF(module);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}

@@ -1,0 +1,83 @@
+"""An unfinished loop over a batch and a retry that is a duplicate raise instead of losing items."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from mpqueue import pipeline
+from mpqueue.inbox import Inbox
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["files", "store"])
+def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
+    store = request.param == "store"
+    with StoreQueue(MemoryStore(), key_window=10) if store else open_queue(key_window=10) as queue:
+        yield queue
+
+
+def test_a_batch_does_not_ack_items_that_its_loop_never_reached(open_queue: OpenQueue) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"b", b"c"])
+    with q.consumer() as consumer:
+        batch = consumer.reserve_buffer(3)
+        with pytest.raises(mpqueue.UnsettledItem, match="after 1 of its 3"), batch:
+            assert (batch[-1], batch[1], next(iter(batch))) == (b"c", b"b", b"a")
+        assert (len(q), q.stats().reserved_items) == (3, 0)
+        with consumer.reserve_buffer(3) as batch:
+            next(iter(batch))
+            batch.nack(slice(1, None))
+        assert len(q) == 2
+        with consumer.reserve_buffer(3) as batch:  # zip() does not exhaust the iterator.
+            assert dict(zip(range(2), batch, strict=False)) == {0: b"b", 1: b"c"}
+        assert len(q) == 0
+
+
+@pytest.mark.parametrize("style", ["item.key", "batch", "same key with a delay"])
+def test_a_retry_is_not_discarded_as_a_duplicate(q: Any, style: str) -> None:
+    q.put(b"job", key="order")
+    with q.consumer() as consumer:
+        with pytest.raises(ValueError, match=r"item\.nack"), consumer.reserve() as item:
+            if style == "item.key":
+                q.put(item.body, key=item.key, headers={"retry": item.key.decode()})
+            elif style == "batch":
+                q.put_many([b"other", item.body], keys=["other", item.key])
+            else:
+                q.put(item.body, key="order", delay=1)
+        assert len(q) == 1
+
+
+def test_an_ordinary_duplicate_of_an_item_in_flight_succeeds(q: Any, tmp_path: Path) -> None:
+    seq = q.put(b"job", key="order")
+    with q.consumer() as consumer, ThreadPoolExecutor(1) as producer, consumer.reserve() as item:
+        assert item.key == b"order"
+        assert q.put(b"job", key=b"order") == seq
+        assert producer.submit(q.put, b"job", key="order", delay=1).result() == seq
+        with mpqueue.Queue(tmp_path / "next", key_window=10) as following:
+            following.put(item.body, key=item.key)
+    assert len(q) == 0
+
+
+def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path) -> None:
+    q.put(b"job", headers=pipeline._with_identity("order", b"job", {}))
+    with (
+        closing(sqlite3.connect(tmp_path / "app.db")) as connection,
+        q.consumer() as consumer,
+        Inbox(connection, consumer, allow_weak=True) as inbox,
+    ):
+        item = consumer.reserve()
+        with inbox.once(item):
+            with pytest.raises(ValueError, match="once-id"):
+                q.put(item.body, headers=item.headers, delay=1)
+            q.put(item.body, headers={**item.headers, "stage": "ship"})
+        q.put(item.body, headers=item.headers)  # This is how a duplicate from a relay arrives.
+        assert len(q) == 2
