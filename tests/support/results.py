@@ -23,6 +23,7 @@ ROWS = (  # an instrument, and the unit that follows a count in its summary line
     ("steps", "kills"),
     ("storm", "kills"),
     ("storm", "feature subsets"),
+    ("pool storm", "kills"),
     ("io_errors", "runs"),
     ("bitrot", "bits flipped"),
     ("seeded", "bugs caught"),

@@ -13,6 +13,7 @@ steps: seed 1, 900 deaths, 27 distinct states, 0 missed, 0 violations
 steps: seed 1, 70 kills, 0 missed, 0 violations
 steps: seed 2, 50 kills, 0 missed, 0 violations
 storm: seed 8, 300 kills, 8 feature subsets, 0 violations
+pool storm: seed 1, 150 kills, 0 violations
 io_errors: 40 runs, 0 violations
 bitrot: seed 1, 60 bits flipped, 0 violations
 seeded: 4 bugs caught, 0 missed
