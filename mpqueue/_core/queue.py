@@ -320,6 +320,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         Raises:
             ConsumerBusy: Another consumer holds the role.
             Closed: This handle is closed.
+
+        Example::
+
+            with queue.consumer() as consumer:
+                for item in consumer:
+                    with item:
+                        process(item.value)
         """
         if on_loss is None:
             on_loss = self._on_loss

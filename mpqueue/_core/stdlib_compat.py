@@ -133,6 +133,12 @@ class StdlibMixin(Generic[T]):
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
+
+        Example::
+
+            value = queue.get()
+            process(value)
+            queue.task_done(value)
         """
         if not block:
             timeout = 0
@@ -166,8 +172,8 @@ class StdlibMixin(Generic[T]):
             ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
                 `value` is omitted, this thread's last get() raised an exception, and only other
                 threads have unfinished items.
-            UnsettledItem: A generator can yield between get() and this call, or a caught
-                KeyboardInterrupt would go unnoticed. Nothing was acked.
+            UnsettledItem: The calling code could reach this call without having processed the item,
+                because it can yield or catch KeyboardInterrupt after get(). Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """

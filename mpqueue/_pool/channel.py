@@ -143,7 +143,7 @@ class Channel:
             return b""
 
     def send_tokens(self, tokens: bytes) -> None:
-        """Send tokens that were recalled, or QUIT."""
+        """Send the worker the QUIT token, or return some of the tokens that recall() took."""
         self._socket.sendall(tokens)
 
     def receive(self) -> list[Report]:

@@ -11,12 +11,12 @@ import secrets
 import subprocess
 import sys
 
-TOKEN_VARIABLE = b"MPQUEUE_EXEC"
+RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 
 # Each input line toggles the registration of a process group, and 0 requests a clean exit. A
 # subprocess that started just before the consumer died may be unregistered, so the reaper also
-# searches /proc for a token in the environment. It searches twice, because the environment of a new
-# process becomes visible slightly after exec closes that process's copy of the pipe.
+# searches /proc for a run ID in the environment. It searches twice, because the environment of a
+# new process becomes visible slightly after exec closes that process's copy of the pipe.
 _SCRIPT = """
 import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -29,7 +29,7 @@ while chunk := os.read(0, 4096):
     if 0 in groups:
         sys.exit()
 
-def has_token(pid):
+def has_run_id(pid):
     with open(f"/proc/{pid}/environ", "rb") as file:
         return os.fsencode(sys.argv[1]) in file.read().split(b"\\0") and os.getpgid(pid) == pid
 
@@ -37,7 +37,7 @@ for pause in (0, 0.1):
     time.sleep(pause)
     for pid in [*groups, *(int(name) for name in os.listdir("/proc") if name.isdigit())]:
         try:
-            if pid in groups or has_token(pid):
+            if pid in groups or has_run_id(pid):
                 os.killpg(pid, signal.SIGKILL)
         except OSError:
             pass
@@ -50,10 +50,10 @@ class ProcessReaper:
 
     def __init__(self) -> None:
         """Start the reaper in its own session, out of reach of signals to the consumer's group."""
-        self.token = secrets.token_hex(16).encode()
-        """The value of TOKEN_VARIABLE that every subprocess must have in its environment."""
+        self.run_id = secrets.token_hex(16).encode()
+        """The value of RUN_ID_VARIABLE that every subprocess must have in its environment."""
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _SCRIPT, TOKEN_VARIABLE + b"=" + self.token],
+            [sys.executable, "-I", "-S", "-c", _SCRIPT, RUN_ID_VARIABLE + b"=" + self.run_id],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

@@ -20,7 +20,7 @@ import subprocess
 from collections.abc import Sequence
 
 from mpqueue._model.offset import Offset
-from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
+from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
@@ -86,7 +86,7 @@ class Command:
         process = subprocess.Popen(
             ["/bin/sh", "-c", self._command],
             stdin=subprocess.PIPE,
-            env={**os.environb, TOKEN_VARIABLE: reaper.token},
+            env={**os.environb, RUN_ID_VARIABLE: reaper.run_id},
             process_group=0,
             close_fds=False,  # The reaper's pipe must stay open until the exec closes it.
         )

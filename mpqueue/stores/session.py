@@ -6,8 +6,8 @@ database library, so it checks the descriptor of the lock file, which is opened 
 
 I1  The library's handles in a stale session are never used, because the application may have reused
     their descriptor numbers. They are closed only in a thread with its own descriptor table.
-I2  Each session writes a random token into the lock file. A store reopens its database only if its
-    own token is still there, so it cannot overwrite data that another store object has written in
+I2  Each session writes a random ID into the lock file. A store reopens its database only if its
+    own ID is still there, so it cannot overwrite data that another store object has written in
     the meantime.
 """
 
@@ -30,7 +30,7 @@ from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
-_TOKEN_PREFIX = b"mpqueue store lock "
+_ID_PREFIX = b"mpqueue store lock "
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
 
 # The latest session of each lock file. SQLite shares descriptors between all connections to a file,
@@ -44,7 +44,7 @@ class _Session:
     def __init__(self, lock: descriptors.Descriptor) -> None:
         self.lock = lock
         self.pid, self.sid = os.getpid(), os.getsid(0)
-        self.token = _TOKEN_PREFIX + os.urandom(16)
+        self.id = _ID_PREFIX + os.urandom(16)
         self.handles: list[Any] = []
 
     @property
@@ -89,10 +89,10 @@ class Database:
     def _open(self, lock: descriptors.Descriptor) -> None:
         session = _Session(lock)
         try:
-            found = os.pread(lock.fileno(), len(session.token) + 1, 0)
-            # A power cut may have replaced the token with zeros.
-            blank = found in (b"", bytes(len(session.token)))
-            if not blank and not found.startswith(_TOKEN_PREFIX):
+            found = os.pread(lock.fileno(), len(session.id) + 1, 0)
+            # A power cut may have replaced the session ID with zeros.
+            blank = found in (b"", bytes(len(session.id)))
+            if not blank and not found.startswith(_ID_PREFIX):
                 raise NotAQueue(
                     f"{self._lock_path}: the store needs this name for its lock file; move the "
                     "existing file away"
@@ -104,11 +104,11 @@ class Database:
                 old.handles = []
             self._headroom.prepare_open()
             self._connect(session.handles)
-            # Truncate first, so that the previous token is invalid even if the disk is too full to
+            # Truncate first, so that the previous ID is invalid even if the disk is too full to
             # write a new one.
             os.ftruncate(lock.fileno(), 0)
             with contextlib.suppress(OSError):
-                os.pwrite(lock.fileno(), session.token, 0)
+                os.pwrite(lock.fileno(), session.id, 0)
         except BaseException:
             for handle in reversed(session.handles):
                 handle.close()
@@ -158,7 +158,7 @@ class Database:
             lock = _lock_file(self._lock_path, _PARENT_EXIT_S if os.getsid(0) != old.sid else 0)
         except QueueInUse:
             raise self._unusable("another process has it open") from None
-        if os.pread(lock.fileno(), len(old.token), 0) != old.token:
+        if os.pread(lock.fileno(), len(old.id), 0) != old.id:
             lock.close()
             raise self._unusable("it has been opened elsewhere since then")
         self._open(lock)

@@ -86,7 +86,8 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a half-empty segment. */
-    /* Counts the compaction work since the last delivery. Each step adds its item limit. */
+    /* The number of items that compaction has moved since the last delivery, counting every batch
+     * of moves as full. A reserve stops compacting once this reaches the number that it wants. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */

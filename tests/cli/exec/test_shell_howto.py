@@ -82,7 +82,7 @@ def test_shell_examples_work(home: Path) -> None:
 
 def test_page_documents_every_environment_variable() -> None:
     names = [f"MPQUEUE_{name}" for name in process.VARIABLES]
-    names += [process.TOKEN_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
+    names += [process.RUN_ID_VARIABLE.decode(), process.PREFIX.decode() + "NAME"]
     rows = "".join(re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE))
     assert [name for name in names if f"`{name}`" not in rows] == []
 

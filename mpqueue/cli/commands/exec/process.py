@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import mpqueue
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import descriptors
-from mpqueue._util.process_reaper import TOKEN_VARIABLE, ProcessReaper
+from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
 PREFIX = b"MPQUEUE_H_"
@@ -82,11 +82,11 @@ class Command(Child):
                     argv,
                     stdin=stdin,
                     stderr=self.pipe.writing,
-                    env={**environ, TOKEN_VARIABLE: reaper.token},
+                    env={**environ, RUN_ID_VARIABLE: reaper.run_id},
                     process_group=0,
                     # Let the child inherit the ProcessReaper's pipe, which closes on exec(). If the
                     # supervisor dies while the child is starting, the open pipe makes the reaper
-                    # wait until the child can be found by its token.
+                    # wait until the child can be found by its run ID.
                     close_fds=False,
                 )
         except BaseException:
