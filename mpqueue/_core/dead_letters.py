@@ -306,9 +306,9 @@ class DeadLetters(Generic[T]):
             work = _Pass(consumer, target)
             try:
                 work.run(wanted, end, maximum)
-            except Full as error:
+            except Full as full:
                 moved = count(work.done, "dead letter", "were")
-                error.args = (f"{error}. {moved} moved; redrive again to move the others",)
+                full.args = (f"{full}. {moved} moved; redrive again to move the others",)
                 raise
             finally:
                 work.release()
