@@ -13,6 +13,7 @@ import fcntl
 import os
 import secrets
 import signal
+import stat
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +21,7 @@ from typing import Any
 
 from mpqueue._model import layout
 from mpqueue._util import descriptors, log
-from mpqueue.exceptions import FormatError, QueueInUse
+from mpqueue.exceptions import FormatError, NoSpace, QueueInUse
 from mpqueue.reader.files import check_version, open_file, read_file, xxh64
 from mpqueue.reader.segment import list_segments
 
@@ -28,6 +29,7 @@ from mpqueue.reader.segment import list_segments
 # snapshot was taken. The margin is far more than one segment can hold, so no sequence number is
 # issued twice.
 _SEQ_MARGIN = 1 << 32
+_META_BYTES = 2 * layout.PAGE
 
 
 def restore_meta(directory: Path, *, dry_run: bool) -> None:
@@ -36,6 +38,7 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
     Raises:
         FormatError: `meta` has to be restored but `dry_run` is true, or the segments have a newer
             format version.
+        NoSpace: The disk has no space for the file.
         QueueInUse: A process still has the queue open.
     """
     if not directory.is_dir() or _meta_is_intact(directory):
@@ -60,7 +63,11 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
             )
         for path in (directory / "control", *segments):
             _require_unused(path)
-        _write_meta(directory, values, source.stat())
+        try:
+            _write_meta(directory, values, source.stat())
+        except NoSpace:
+            _shorten_control(directory)
+            _write_meta(directory, values, source.stat())
         os.fsync(directory_fd)
     log.warn(
         "%s: restored the file `meta` from %s. Options that were changed after that segment was "
@@ -82,7 +89,7 @@ def pack_meta_slot(values: dict[str, Any]) -> bytes:
 
 def intact_meta_slots(directory: Path) -> list[dict[str, Any]]:
     """Read the two records (slots) of the file `meta`, and return those with a valid checksum."""
-    data = read_file(directory / "meta", 2 * layout.PAGE)
+    data = read_file(directory / "meta", _META_BYTES)
     slots = (data[: layout.PAGE], data[layout.PAGE :])
     return [layout.META_SLOT.unpack(slot) for slot in slots if slot[-8:] == _checksum(slot[:-8])]
 
@@ -131,6 +138,19 @@ def _require_unused(path: Path) -> None:
         os.close(descriptor)
 
 
+def _shorten_control(directory: Path) -> None:
+    """Free the space for `meta` at the end of the control file, if that is possible.
+
+    The repair reads only the header of that file and then rebuilds it. Unlike this module, the
+    rebuild can tell which segments are unused, and deletes them to regain the space.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        control = (directory / "control").lstat()
+        size = control.st_size - max(_META_BYTES, control.st_blksize)
+        if stat.S_ISREG(control.st_mode) and control.st_nlink == 1 and size >= layout.CONTROL.size:
+            os.truncate(directory / "control", size)
+
+
 def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result) -> None:
     """Write a new `meta` file from `values`, with the owner and mode of the segment.
 
@@ -149,5 +169,13 @@ def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result
         with contextlib.suppress(FileNotFoundError):
             (directory / "meta").rename(directory / f".meta-corrupt-{time.time_ns()}")
         temporary.rename(directory / "meta")
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise NoSpace(
+            error.errno,
+            f"{directory}: cannot restore the file `meta` without {_META_BYTES} more bytes of free "
+            f"space: {error.strerror}; no item was lost, so free space on the disk and try again",
+        ) from None
     finally:
         temporary.unlink(missing_ok=True)

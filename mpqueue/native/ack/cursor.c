@@ -110,6 +110,15 @@ static int create_cursor(struct mpq_queue *queue)
     return -1;
 }
 
+uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue)
+{
+    const uint64_t bytes = 2 * slot_bytes(queue);
+    struct stat now;
+    if (queue->io->stat(queue->io, mpq_dir_fd(queue), "cursor", &now) != 0)
+        return errno == ENOENT ? bytes : 0;
+    return bytes - mpq_min64(bytes, (uint64_t)now.st_size & ~(uint64_t)(MPQ_PAGE - 1));
+}
+
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
@@ -133,7 +142,8 @@ mpq_status mpq_cursor_open(struct mpq_queue *queue, int *out, struct mpq_error *
     *out = fd;
     return MPQ_OK;
 failed:;
-    mpq_status status = mpq_fail_errno(error, "%s: cannot prepare the cursor file", queue->path);
+    mpq_status status = mpq_fail_errno(error, "%s: cannot prepare the cursor file (%llu bytes)",
+                                       queue->path, (unsigned long long)bytes);
     io->close(io, fd);
     return status;
 }

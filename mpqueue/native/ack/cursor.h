@@ -16,6 +16,9 @@ uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
 /* Opens and syncs the cursor file, creating it if it is missing. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
+
+/* Returns the disk space that mpq_cursor_open() needs because the file is lost or truncated. */
+uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Wakes the writer thread if there are acks to sync, segments to free or an earlier deadline. */

@@ -37,7 +37,10 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
 {
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
-    if (r->options->dry_run) { /* Do not create or extend the file. */
+    /* On a full disk, mpq_rebuild_commit() first frees space for a lost cursor file. */
+    if (queue->control_buffer != NULL)
+        r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
+    if (r->options->dry_run || r->cursor_missing_bytes != 0) { /* Do not create or extend it. */
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
             status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);

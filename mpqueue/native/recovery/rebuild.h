@@ -23,6 +23,7 @@ struct mpq_rebuild_state {
     int valid; /* number of valid slots */
     int newest_index;
     int cursor_fd;
+    uint64_t cursor_missing_bytes; /* the disk space that the cursor file still needs */
     uint64_t window_start, window_position, durable;
     uint64_t next; /* seq expected next */
     uint64_t epoch; /* epoch of the last scanned segment */

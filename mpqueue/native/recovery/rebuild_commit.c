@@ -2,7 +2,7 @@
  *
  * I1. The segments, meta and the cursor are made durable, in that order, before the new control
  *     file is installed.
- * I2. The deduplication keys are saved before this step removes any segment file. */
+ * I2. The deduplication keys are saved before this step removes any segment file with items. */
 
 #include <errno.h>
 #include <string.h>
@@ -283,15 +283,20 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
                : 0;
 }
 
-/* Fails unless a new control file fits on the disk once the previous one and the segments without
- * items have been deleted. Without this check, an open that is certain to fail would still start a
- * new epoch. */
+/* Fails unless the lost control and cursor files fit on the disk once the segments without items
+ * have been deleted. Without this check, an open that is certain to fail would still start a new
+ * epoch. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
-    uint64_t space = mpq_min64(mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)), INT64_MAX) +
-                     disk_usage(queue, "control");
+    uint64_t space = mpq_min64(mpq_filesystem_free_bytes(queue->io, mpq_dir_fd(queue)), INT64_MAX);
+    uint64_t needed = r->cursor_missing_bytes;
+    const bool control_lost = !mpq_control_can_overwrite(queue);
+    if (control_lost) {
+        space += disk_usage(queue, "control");
+        needed += queue->control_bytes;
+    }
     for (uint32_t i = 0; i < found->count; i++) {
         const uint64_t generation = found->list[i];
         char name[MPQ_NAME_MAX];
@@ -300,11 +305,25 @@ static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_gene
             !mpq_generations_contain(&r->held, generation))
             space += disk_usage(queue, name);
     }
-    if (space >= queue->control_bytes)
+    if (space >= needed)
         return MPQ_OK;
+    const char *files = !control_lost                  ? "cursor file"
+                        : r->cursor_missing_bytes == 0 ? "control file"
+                                                       : "control and cursor files";
     errno = ENOSPC;
-    return mpq_fail_errno(error, "%s: cannot allocate the control file (%llu bytes)", queue->path,
-                          (unsigned long long)queue->control_bytes);
+    return mpq_fail_errno(error, "%s: cannot allocate the %s without %llu more bytes of free space",
+                          queue->path, files, (unsigned long long)(needed - space));
+}
+
+/* Creates the lost cursor file in the space of the unused segments. */
+static mpq_status replace_cursor(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                 uint64_t window_generation, struct mpq_error *error)
+{
+    remove_unused_segments(r, found, window_generation);
+    if (r->cursor_fd >= 0)
+        r->queue->io->close(r->queue->io, r->cursor_fd);
+    r->cursor_fd = -1;
+    return mpq_cursor_open(r->queue, &r->cursor_fd, error);
 }
 
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
@@ -313,7 +332,9 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     struct mpq_queue *queue = r->queue;
     mpq_io *io = queue->io;
     struct mpq_tail_snapshot tail = compute_tail(r, meta, found);
-    const bool needs_space = queue->control_buffer != NULL && !mpq_control_can_overwrite(queue);
+    const bool cursor_lost = r->cursor_missing_bytes != 0;
+    const bool needs_space =
+        cursor_lost || (queue->control_buffer != NULL && !mpq_control_can_overwrite(queue));
     mpq_status status = needs_space ? check_space(r, found, error) : MPQ_OK;
     if (status == MPQ_OK)
         status = sync_segments(r, found, error);
@@ -346,6 +367,8 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         mpq_load_identity(queue, meta);
         status = mpq_rebuild_upgrade(r, found, error);
     }
+    if (status == MPQ_OK && cursor_lost)
+        status = replace_cursor(r, found, window_generation, error);
     if (status == MPQ_OK)
         status = write_cursor(r, &tail, meta->epoch, error);
     /* Collect the deduplication keys before removing the segments that contain them. */
@@ -371,7 +394,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (status != MPQ_OK || (status = detach_held(r, oldest, error)) != MPQ_OK)
         return status;
     fill_control(r, meta, &tail, oldest);
-    remove_unused_segments(r, found, window_generation);
+    if (cursor_lost)
+        mpq_segments_evict_all(queue);
+    else
+        remove_unused_segments(r, found, window_generation);
     fill_ring(r, found, oldest, r->last);
     if (!r->keys_unsaved)
         mpq_sweep_segments(queue, found, &r->held, oldest,

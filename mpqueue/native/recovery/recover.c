@@ -269,12 +269,10 @@ static mpq_status rewrite_unsynced(struct mpq_queue *queue, struct mpq_error *er
     return MPQ_OK;
 }
 
-/* Moves the tail past a missing segment. The consumer records the loss when it gets there. */
-static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
+/* Removes the segments after the tail, which were preallocated but never used. */
+static void remove_preallocated(struct mpq_queue *queue, const struct mpq_generations *found)
 {
-    struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
-    const uint64_t active = MPQ_POSITION_GEN(tail.position);
-    /* Remove the segments after the tail, which were preallocated but never used. */
+    const uint64_t active = MPQ_POSITION_GEN(mpq_tail_read(queue->control).position);
     for (uint32_t i = 0; i < found->count; i++)
         if (found->list[i] > active) {
             char name[MPQ_NAME_MAX];
@@ -283,6 +281,14 @@ static void skip_missing_active(struct mpq_queue *queue, const struct mpq_genera
                 (void)mpq_segment_quarantine(queue, found->list[i]);
         }
     mpq_segments_evict_all(queue);
+}
+
+/* Moves the tail past a missing segment. The consumer records the loss when it gets there. */
+static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
+{
+    struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
+    const uint64_t active = MPQ_POSITION_GEN(tail.position);
+    remove_preallocated(queue, found);
     tail.position = MPQ_POSITION(active + 1, 0);
     mpq_tail_write(queue, &tail);
 }
@@ -348,14 +354,20 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_store(control->flush_done, 0);
     mpq_store(control->oldest_generation, oldest);
     mpq_members_clear(queue);
+    /* The next consumer must recreate a lost cursor file, even on a full disk. Give it the space of
+     * the spare segments. */
+    const bool cursor_lost = mpq_cursor_missing_bytes(queue) != 0;
     if (active_gone)
         skip_missing_active(queue, found);
+    else if (cursor_lost)
+        remove_preallocated(queue, found);
     check_preallocated(queue, found);
     restore_ring(queue, found, oldest);
     /* Keep the old segments if their deduplication keys cannot be saved. */
     struct mpq_error unsaved;
     if (mpq_dedup_save(queue, &unsaved) == MPQ_OK)
-        mpq_sweep_segments(queue, found, &held, oldest, meta->options.keep_segments);
+        mpq_sweep_segments(queue, found, &held, oldest,
+                           cursor_lost ? 0 : meta->options.keep_segments);
     queue->io->free(queue->io, held.list);
     return mpq_visible_is_durable(queue) ? rewrite_unsynced(queue, error) : MPQ_OK;
 }

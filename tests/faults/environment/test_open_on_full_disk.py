@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import struct
 import tarfile
 from collections.abc import Iterator
@@ -166,6 +167,40 @@ def test_unused_segments_make_space_for_a_lost_control_file(path: Path, size: in
         os.truncate(path / "control", size)
     fill(path)
     assert drain(path) == [b"last"]
+
+
+@pytest.mark.parametrize("spare", [False, True])
+@pytest.mark.parametrize("reboot", [False, True])
+@pytest.mark.parametrize("lost", ["control", "cursor", "meta", "control cursor"])
+def test_a_lost_file_takes_spare_space_or_the_error_says_how_much_it_needs(
+    path: Path, lost: str, reboot: bool, spare: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bodies = [b"%d" % n * 100_000 for n in range(4 if spare else 1)]
+    with mpqueue.Queue(path, segment_size=1 << 20, max_members=16) as queue:
+        for body in bodies:
+            queue.put(body)
+    assert len(list(path.glob("segment-*"))) == 1 + spare
+    for name in lost.split():
+        (path / name).unlink()
+    fill(path)
+    if reboot:
+        monkeypatch.setenv("MPQ_BOOT_ID", "another")
+
+    def recover() -> list[bytes]:
+        if lost == "meta":
+            mpqueue.repair(path)
+        return drain(path)
+
+    if not spare:
+        with pytest.raises(mpqueue.NoSpace) as error:
+            recover()
+        (needed,) = re.findall(r"(\d+) (?:more )?bytes", str(error.value))
+        filler = path.parent / "filler"
+        os.truncate(filler, filler.stat().st_size - int(needed) + 4096)
+        with pytest.raises(mpqueue.NoSpace):
+            recover()
+        os.truncate(filler, filler.stat().st_size - 4096)
+    assert recover() == bodies
 
 
 def test_an_inherited_handle_does_not_touch_an_overwritten_control_file(path: Path) -> None:
