@@ -310,7 +310,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             wait: The number of seconds to wait for another consumer to release the role. With None,
                 the call does not wait.
             views: Deliver bodies as read-only memoryviews of the segment files instead of as bytes.
-                A view stays valid after the ack and after the consumer is closed.
+                A view stays valid after the ack and after the consumer is closed. Bodies are
+                copied while the views of long jobs keep too many segments on disk.
             on_loss: A function that receives each Corrupt error, which reserve() would otherwise
                 raise.
 

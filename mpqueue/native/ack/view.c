@@ -5,13 +5,28 @@
  * process or a forked child.
  *
  * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
- *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead. */
+ *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead.
+ * I2. A segment with views cannot be trimmed. To keep long jobs from using up max_segments or the
+ *     disk, no further segment gets views while their segments take up too much space. */
 #include <fcntl.h>
 
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "log/segment.h"
 #include "ack/inflight.h"
+
+/* Returns true if long jobs may be keeping too many segments before `generation` on disk. */
+static bool space_is_short(const struct mpq_consumer *consumer, uint64_t generation)
+{
+    const struct mpq_control *control = consumer->queue->control;
+    if (consumer->held.active == 0 &&
+        MPQ_POSITION_GEN(consumer->record.window_position) >= generation)
+        return false;
+    const uint64_t in_ring =
+        generation - mpq_min64(generation, mpq_load(control->oldest_generation));
+    return consumer->held.disk_short ||
+           4 * (mpq_load(control->held_segments) + in_ring) >= mpq_load(control->max_segments) - 1;
+}
 
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body)
@@ -24,6 +39,12 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
         consumer->view->generation == item->segment->generation) {
         view = consumer->view;
         mpq_segment_retain(view);
+    } else if (local && space_is_short(consumer, item->segment->generation)) {
+        struct mpq_segment *cached = consumer->view;
+        consumer->view = NULL;
+        mpq_consumer_unlock_if_local(consumer, local);
+        mpq_segment_release(cached);
+        return NULL;
     }
     mpq_consumer_unlock_if_local(consumer, local);
     if (view == NULL) {

@@ -478,7 +478,8 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
                                               struct mpq_error *error);
 /* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
- * reused while this process or a forked child references the mapping. Returns NULL on failure. */
+ * reused while this process or a forked child references the mapping. Returns NULL on failure or
+ * if space is short, in which case the caller copies the body. */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 

@@ -79,15 +79,37 @@ def test_trimming_preserves_the_views_of_acked_items(open_queue: OpenQueue) -> N
         c.ack_many(jobs)
 
 
+@pytest.mark.parametrize("backlog", [0, 8])
+def test_long_jobs_with_views_do_not_block_puts(open_queue: OpenQueue, backlog: int) -> None:
+    q = open_queue(max_bytes=MIB, durability="none")
+    with q.consumer(views=True) as c:
+        jobs = []
+        for n in range(100):
+            q.put_many([b"job", bytes(100_000)], atomic=False, timeout=0)
+            if n >= backlog:
+                jobs.append(c.reserve())
+                c.take()
+                c.checkpoint()
+        assert all(isinstance(job.body, memoryview) and job.body == b"job" for job in jobs)
+        c.ack_many(jobs)
+        c.checkpoint()
+        q.put(b"view")
+        assert {type(item.body.obj).__name__ for item in c.drain(ack="on_read")} == {"View"}
+
+
 def test_max_segments_bounds_the_segments_that_cannot_be_trimmed(
-    open_queue: OpenQueue, spool: Path
+    open_queue: OpenQueue, spool: Path, tmp_path: Path
 ) -> None:
     q = open_queue(segment_size=SEGMENT, max_segments=8, durability="none")
-    jobs = []
+    jobs, links = [], tmp_path / "links"
+    links.mkdir()
     with q.consumer(views=True) as c:
         with contextlib.suppress(mpqueue.Full):
             for _ in range(20):
                 q.put_many([b"job", bytes(SEGMENT * 2 // 3)], atomic=False, timeout=0)
+                for file in spool.glob("segment-*"):
+                    with contextlib.suppress(FileExistsError):
+                        (links / file.name).hardlink_to(file)
                 jobs.append(c.reserve())
                 c.take()
                 c.checkpoint()
@@ -95,6 +117,7 @@ def test_max_segments_bounds_the_segments_that_cannot_be_trimmed(
         assert len(list(spool.glob("segment-*"))) <= 8
     untrimmed = _disk_bytes(spool)
     jobs.clear()
+    shutil.rmtree(links)
     with q.consumer() as c:
         c.checkpoint()
         assert not q.full()
