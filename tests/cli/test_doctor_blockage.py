@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
+import resource
 import shlex
 import signal
 import struct
@@ -168,6 +170,42 @@ def test_a_full_disk(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mpqueue.Queue(spool).close()
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, *[0] * 7)))
     assert "free at least 16" in _blocked(spool)
+
+
+def test_a_disk_quota(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mpqueue.Queue(spool).close()
+    owner = os.geteuid() or 54321
+    os.chown(spool, owner, -1)
+
+    def allocate(*_: int) -> None:
+        if os.geteuid() == owner:  # Root is exempt from quotas.
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    monkeypatch.setattr(os, "posix_fallocate", allocate)
+    before = os.geteuid(), os.getegid(), sorted(spool.iterdir())
+    assert f"raise the disk quota of user {owner}" in _blocked(spool)
+    assert (os.geteuid(), os.getegid(), sorted(spool.iterdir())) == before
+
+
+def test_the_file_size_limit_of_a_producer(spool: Path) -> None:
+    mpqueue.Queue(spool).close()
+    script = (
+        "import mpqueue, sys; q = mpqueue.Queue(sys.argv[1]); print(flush=True); input()\n"
+        "try: q.put(bytes(2 << 20))\n"
+        "except OSError as error: print(error.errno, flush=True); input()"
+    )
+    command = [sys.executable, "-P", "-c", script, str(spool)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdin and child.stdout and child.stdout.readline()
+        resource.prlimit(child.pid, resource.RLIMIT_FSIZE, (1 << 20, resource.RLIM_INFINITY))
+        os.write(child.stdin.fileno(), b"\n")
+        assert int(child.stdout.readline()) == errno.EFBIG
+        assert f"`prlimit --pid {child.pid} --fsize=unlimited`" in _blocked(spool)
+        child.kill()
+    assert any("could not allocate" in entry.text for entry in doctor.examine(str(spool)))
+    with mpqueue.Queue(spool) as q:
+        q.put(bytes(2 << 20))
+    assert not any("could not allocate" in entry.text for entry in doctor.examine(str(spool)))
 
 
 def test_a_batch_that_exceeds_the_remaining_capacity(spool: Path) -> None:

@@ -7,6 +7,8 @@
  * I1. A flush ticket is taken only after the frames are published. */
 #include "producer/put.h"
 
+#include <errno.h>
+
 #include "base/error.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -237,9 +239,10 @@ static mpq_status prepare_for_copies(struct mpq_queue *queue, const struct mpq_i
 
 /* Records whether a put could allocate its segment, so that monitoring shows a full disk. */
 static void record_allocation(struct mpq_queue *queue, mpq_status status, uint64_t bytes,
-                              bool counted_full)
+                              bool counted_full, const struct mpq_error *error)
 {
-    if (status == MPQ_OK || status == MPQ_NO_SPACE)
+    if (status == MPQ_OK || status == MPQ_NO_SPACE ||
+        (status == MPQ_SYSTEM && error != NULL && error->os_errno == EFBIG))
         mpq_store(queue->control->refused_bytes, status == MPQ_OK ? 0 : bytes);
     if (status == MPQ_NO_SPACE && !counted_full)
         atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
@@ -277,7 +280,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                                                attempt.claim.need_bytes, call, error);
             is_full = status == MPQ_FULL;
             if (claim_kind == MPQ_CLAIM_PUT)
-                record_allocation(queue, status, attempt.claim.need_bytes, counted_full);
+                record_allocation(queue, status, attempt.claim.need_bytes, counted_full, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
             /* The new high-water mark is computed from the tail and can never be lowered, so verify
              * the tail's checksum first. */

@@ -361,6 +361,14 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
         elif free >= options["segment_size"]:
             text += " or set a lower max_bytes"
     yield Advice("warning" if free < growth else "ok", "disk", text)
+    # The producer may have had limits that doctor cannot test, or the cause may be gone.
+    if view.source.control is not None and (refused := view.source.control.values["refused_bytes"]):
+        text = (
+            f"the last put that needed a new segment could not allocate "
+            f"{output.human_bytes(refused)}; if puts still fail, check the free space, and the "
+            "producer's disk quota and file size limit (`ulimit -f`)"
+        )
+        yield Advice("warning", "disk", text)
 
 
 def _files(report: Report, unchecked: int) -> Iterator[Advice]:

@@ -6,7 +6,9 @@ Each function yields one message per condition. A message ends with the remedy.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import resource
 import shlex
 import time
 from collections.abc import Iterator, Mapping
@@ -15,6 +17,7 @@ from typing import Any
 
 from mpqueue._model import layout, sizing
 from mpqueue._model.stats import Stats
+from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
@@ -44,6 +47,7 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
     yield from limits(view, counts, now)
     yield from _disk(view, now)
+    yield from _file_size_limits(view)
     if now is not None:
         yield from _consumer(view, now)
         yield from _stalled_processes(view)
@@ -198,6 +202,67 @@ def _disk(view: Inspection, now: Stats | None) -> Iterator[str]:
         yield text + remedy
     elif disk.f_files and not disk.f_favail:
         yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
+    elif failure := _try_allocation(view.path, max(refused, needed)):
+        yield failure
+
+
+def _try_allocation(path: Path, size: int) -> str | None:
+    """Allocate and discard an unnamed file of `size` bytes, and describe the failure, if any.
+
+    This finds the limits that statvfs() does not show, such as quotas.
+    """
+    amount, user = output.human_bytes(size), os.geteuid()
+    try:
+        with descriptors.directory(path) as directory, _as_owner(os.fstat(directory)):
+            user = os.geteuid()
+            file = os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o600, dir_fd=directory)
+            try:
+                os.posix_fallocate(file, 0, size)
+            finally:
+                os.close(file)
+    except OSError as error:
+        remedies = {
+            errno.ENOSPC: f"free at least {amount}",
+            errno.EDQUOT: f"raise the disk quota of user {user}, or free at least {amount} of it",
+            errno.EFBIG: "remove the file size limit with `ulimit -f unlimited`",
+            errno.EPERM: "remove the directory's immutable attribute with `chattr -i`",
+        }
+        if user == path.stat().st_uid:  # Other users may be meant to have read-only access.
+            remedies[errno.EACCES] = f"run `{shlex.join(['chmod', 'u+rwx', str(path)])}`"
+        if remedy := remedies.get(error.errno or 0):
+            return f"puts fail when they need a new segment of {amount}: {error.strerror}; {remedy}"
+    return None
+
+
+@contextlib.contextmanager
+def _as_owner(directory: os.stat_result) -> Iterator[None]:
+    """Switch from root to the owner of a directory, because root is exempt from quotas."""
+    with contextlib.ExitStack() as restore:
+        if os.geteuid() == 0 and directory.st_uid != 0:
+            with contextlib.suppress(OSError):  # A container may not allow the switch.
+                group = os.getegid()
+                os.setegid(directory.st_gid)
+                restore.callback(os.setegid, group)
+                os.seteuid(directory.st_uid)
+                restore.callback(os.seteuid, 0)
+        yield
+
+
+def _file_size_limits(view: Inspection) -> Iterator[str]:
+    """Report the other attached processes whose RLIMIT_FSIZE is too low for a segment."""
+    needed = view.options["segment_size"]
+    for pid, start_time in sorted({(m.pid, m.start_time) for m in view.members if m.alive}):
+        if pid == os.getpid() or _state(pid, start_time) == "unknown":
+            continue
+        try:
+            limit, _ = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+        except OSError:
+            continue
+        if 0 <= limit < needed:
+            yield (
+                f"process {pid} has a file size limit of {output.human_bytes(limit)}, so its puts "
+                f"fail when they need a new segment; run `prlimit --pid {pid} --fsize=unlimited`"
+            )
 
 
 def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
