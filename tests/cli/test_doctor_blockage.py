@@ -131,6 +131,37 @@ def test_a_full_dead_letter_queue(spool: Path) -> None:
         c.reserve().dead_letter("second")
 
 
+def test_a_sealed_dead_letter_queue(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put_many([b"x"] * 2)
+        c.reserve().dead_letter("first")
+        assert main(["seal", str(spool / "dead")]) == 0
+        _apply_remedy(spool)
+        c.reserve().dead_letter("second")
+    (text,) = (entry.text for entry in doctor.examine(str(spool)) if entry.topic == "dead")
+    assert main(shlex.split(re.findall("`(.*?)`", text)[0])[1:]) == 0
+
+
+@pytest.mark.parametrize("kind", ["file", "link"])
+def test_a_dead_letter_path_that_is_not_a_directory(spool: Path, kind: str) -> None:
+    mpqueue.Queue(spool).close()
+    dead = spool / "dead"
+    dead.touch() if kind == "file" else dead.symlink_to("missing")
+    assert "not a directory; move it elsewhere" in _blocked(spool)
+    dead.unlink()
+    dead.mkdir()
+    assert "dead" not in {entry.topic for entry in doctor.examine(str(spool))}
+
+
+@pytest.mark.parametrize("name", [".", "control"])
+def test_a_file_that_its_owner_cannot_write(spool: Path, name: str) -> None:
+    mpqueue.Queue(spool).close()
+    os.chown(spool / name, os.geteuid() or 54321, -1)
+    (spool / name).chmod(0o500)
+    subprocess.run(shlex.split(re.findall("`(.*?)`", _blocked(spool))[0]), check=True)
+    assert main(["doctor", str(spool)]) == 0
+
+
 def test_a_sealed_queue_is_not_healthy(spool: Path) -> None:
     with mpqueue.Queue(spool) as q:
         q.seal()

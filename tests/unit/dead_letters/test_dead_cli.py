@@ -138,8 +138,6 @@ def test_doctor_reports_dead_letters(queue_path: Path) -> None:
     mpqueue.destroy(queue_path)
     mpqueue.Queue(queue_path).close()
     assert dead() == []
-    (queue_path / "dead").write_text("mine")
-    assert [level for level, _ in dead()] == ["warning"]
 
 
 def test_exit_codes_for_a_missing_queue_and_for_no_dead_letters(spool: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import resource
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -116,18 +117,26 @@ def examine(path: str) -> Iterator[Advice]:
 
 def _dead_letters(view: Inspection) -> Iterator[Advice]:
     path = view.path / "dead"
-    if not (path / "meta").exists():
-        if path.exists():
-            text = f"{path} is not a queue, so dead letters cannot be stored; move it elsewhere"
-            yield Advice("warning", "dead", text)
+    cannot_store = f"dead letters cannot be stored in {path}"
+    if path.is_symlink() or (path.exists() and not path.is_dir()):
+        yield Advice("warning", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
+        return
+    if not (path / "meta").exists():  # If the file was lost, _files() reports that.
         return
     counts = verify_sample(path)[0].counts
     with inspect(path) as letters:
-        for text in blockage.limits(letters, counts, read_stats(letters)):
-            yield Advice("warning", "blocked", f"dead letters cannot be stored in {path}: {text}")
+        problems = [
+            *blockage.limits(letters, counts, read_stats(letters)),
+            *blockage.permissions(letters),
+        ]
+        if letters.meta.sealed:
+            problems.append(f"it is sealed; run {blockage.command(letters, 'seal', '--undo')}")
+    for text in problems:
+        yield Advice("warning", "blocked", f"{cannot_store}: {text}")
     number = counts.ready
     if number:
-        text = f"{count(number, 'dead letter')}; review with `mpqueue dead list`"
+        remedy = shlex.join(["mpqueue", "dead", "list", str(view.path)])
+        text = f"{count(number, 'dead letter')}; review with `{remedy}`"
         yield Advice("warning", "dead", text)
     else:
         yield Advice("ok", "dead", "no dead letters")

@@ -48,6 +48,7 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     yield from limits(view, counts, now)
     yield from _disk(view, now)
     yield from _file_size_limits(view)
+    yield from permissions(view)
     if now is not None:
         yield from _consumer(view, now)
         yield from _stalled_processes(view)
@@ -227,8 +228,6 @@ def _try_allocation(path: Path, size: int) -> str | None:
             errno.EFBIG: "remove the file size limit with `ulimit -f unlimited`",
             errno.EPERM: "remove the directory's immutable attribute with `chattr -i`",
         }
-        if user == path.stat().st_uid:  # Other users may be meant to have read-only access.
-            remedies[errno.EACCES] = f"run `{shlex.join(['chmod', 'u+rwx', str(path)])}`"
         if remedy := remedies.get(error.errno or 0):
             return f"puts fail when they need a new segment of {amount}: {error.strerror}; {remedy}"
     return None
@@ -246,6 +245,21 @@ def _as_owner(directory: os.stat_result) -> Iterator[None]:
                 os.seteuid(directory.st_uid)
                 restore.callback(os.seteuid, 0)
         yield
+
+
+def permissions(view: Inspection) -> Iterator[str]:
+    """Yield a message with a remedy if the mode of the directory or a file excludes its owner."""
+    names = ["meta", "control", "cursor", "keys", *list_segments(view.path).values()]
+    for path, needed in [(view.path, 0o700), *((view.path / name, 0o600) for name in names)]:
+        try:
+            file = path.stat()
+        except FileNotFoundError:
+            continue
+        if file.st_uid != 0 and file.st_mode & needed != needed:  # Root ignores the mode.
+            remedy = shlex.join(["chmod", "-R", "u+rwX", str(view.path)])
+            mode = file.st_mode & 0o777
+            yield f"{path} has mode {mode:o}, so its owner cannot use it; run `{remedy}`"
+            return
 
 
 def _file_size_limits(view: Inspection) -> Iterator[str]:
