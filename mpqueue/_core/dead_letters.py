@@ -17,6 +17,7 @@ import sys
 import time
 from array import array
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nlargest
 from itertools import islice
@@ -30,7 +31,7 @@ from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import Full, TooLarge
+from mpqueue.exceptions import Full, QueueRemoved, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -117,6 +118,12 @@ class DeadLetters(Generic[T]):
         same errors as `Queue`, and is closed together with the main queue.
         """
         owner = self._queue
+        if (cached := owner._dead) is not None and not cached.closed:
+            try:
+                cached._check_exists()
+            except QueueRemoved:  # The directory was deleted, and may have been created again.
+                with suppress(QueueRemoved):
+                    cached.close()
         if owner.closed:
             if owner._dead is not None:  # Another thread may have opened it during close().
                 owner._dead.close()

@@ -46,7 +46,8 @@ def capture(depth: int) -> Stack:
     # An executor's thread has four frames below the submitted function's caller.
     if len(frames) < 5 or frames[-5].f_code.co_qualname != "_WorkItem.run":
         return Stack(frames, False, None)
-    task = _awaiting_task(frames[-5].f_locals["self"].future)
+    future = frames[-5].f_locals["self"].future
+    task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
     link, error, end = task and task.get_coro(), None, len(frames)
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
@@ -62,7 +63,8 @@ def capture(depth: int) -> Stack:
             frame, link = link.ag_frame, link.ag_await
         if frame is not None:
             frames.insert(end, frame)
-    return Stack(frames, task is not None, error)
+    # Keep the first result, because a later failure of the task does not interrupt this thread.
+    return Stack(frames, task is not None, vars(future).setdefault("_mpqueue_error", error))
 
 
 def is_application(frame: FrameType) -> bool:
@@ -76,12 +78,12 @@ def running_loop() -> Any:
     return asyncio._get_running_loop() if asyncio and hasattr(asyncio, "current_task") else None
 
 
-def _awaiting_task(future: Any) -> Any:
+def _awaiting_task(future: Any, timeout: float) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
     The executor can start the call before the task has wrapped the future and suspended itself.
     """
-    deadline = time.monotonic() + _SUSPEND_SECONDS
+    deadline = time.monotonic() + timeout
     while (wrapper := _wrapper(future)) is None:
         # Only the futures of asyncio's own executor are certain to be wrapped.
         if not (threading.current_thread().name.startswith("asyncio_") and _pause(deadline)):
@@ -108,5 +110,7 @@ def _wrapper(future: Any) -> Any:
 
 
 def _pause(deadline: float) -> bool:
+    if time.monotonic() >= deadline:
+        return False
     time.sleep(1e-5)
-    return time.monotonic() < deadline
+    return True

@@ -166,8 +166,12 @@ def _check(
     path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool, sample: bool
 ) -> tuple[Report, int]:
     with Inspection(path) as inspection:
+        had_dead_letters = inspection.counters.get("dead_items")
         findings, skipped = _dead_letters(inspection.path / "dead", deep, sample)
         findings = inspection.findings + findings
+        if had_dead_letters and not (inspection.path / "dead").exists():
+            text = "is missing although items were dead-lettered: any that it still held are lost"
+            findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
         scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}

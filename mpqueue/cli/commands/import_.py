@@ -117,6 +117,16 @@ def _max_item(path: str) -> int:
         return int(view.meta.options["max_item"])
 
 
+def _identity(id: bytes, enqueued_at: float, location: bytes = b"") -> bytes:
+    """Return the deduplication key that identifies an exported item.
+
+    The time of the put distinguishes items that share an ID because their queue was rolled back.
+    """
+    if enqueued_at:
+        return b"%b@%b/%.3f" % (id, location, enqueued_at)
+    return id + b"@" + location if location else id
+
+
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
@@ -193,6 +203,7 @@ class _Importer:
             if special or codec not in (None, self._codec):
                 yield entry
                 continue
+            identity = _identity(identity, metadata.enqueued_at / 1e9 if metadata else 0)
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -231,9 +242,7 @@ class _Importer:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = entry.id
-        if entry.location:
-            identity += b"@" + entry.location
+        identity = _identity(entry.id, entry.metadata.enqueued_at / 1e9, entry.location)
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or entry.metadata.origin.startswith(self._uuid):
@@ -246,14 +255,13 @@ class _Importer:
     def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
         """Put the item with `identity` prefixed to its deduplication key, and return the key used.
 
-        `identity` is the item's ID, followed by its place in the source queue if it has moved. The
-        prefix is removed when the key is read back. If the combined key is too long, the item is
-        put without its own key, with a warning.
+        The prefix is removed when the key is read back. If the combined key is too long, the item
+        is put without its own key, with a warning.
         """
         qualified = identity + b"\0" + key
         used = self._claim_first(entry, [qualified, identity])
         if used != qualified:
-            self._warn(f"item {identity.decode()} was imported without its key, which is too long")
+            self._warn(f"item {entry.id.decode()} was imported without its key, which is too long")
         return used
 
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
@@ -278,7 +286,10 @@ class _Importer:
             self._flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    each.id.encode() for each in view.items(unacked_only=False) if each.key
+                    _identity(each.id.encode(), enqueued_at)
+                    for each in view.items(unacked_only=False)
+                    if each.key
+                    for enqueued_at in (each.enqueued_at, 0)  # The input may have no times.
                 }
         return self._ids
 

@@ -437,7 +437,7 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
         return Py_NewRef(stored);
     PyObject *id = item_get_id(item, NULL), *result = NULL;
     const char *text = id ? PyUnicode_AsUTF8AndSize(id, &size) : NULL;
-    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may end with "@LOCATION". */
+    const Py_ssize_t prefix = (Py_ssize_t)strlen(key); /* The ID may be followed by "@...". */
     if (text && (strcspn(key, "@") != (size_t)size || memcmp(text, key, (size_t)size) != 0))
         result = Py_NewRef(stored);
     else if (text && length > prefix + 1)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import mpqueue
 from conftest import roll_back
+from mpqueue.cli import main
 
 
 @pytest.mark.parametrize("newer", [None, "control", "cursor"])
@@ -40,3 +42,24 @@ def test_items_are_delivered_or_reported(
         assert delivered == [b"old", b"new"] or (acked and delivered == [b"new"])
         if newer == "control" and not acked:
             assert q.stats().lost_items >= 1
+
+
+@pytest.mark.parametrize("key", [None, "order"])
+def test_import_does_not_mistake_a_reused_id_for_a_duplicate(
+    spool: Path, key: str | None, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    snapshot, target, file = (spool.with_name(name) for name in ("snapshot", "target", "export"))
+    mpqueue.Queue(spool, segment_size=65536, key_window=8).close()
+    shutil.copytree(spool, snapshot)
+    for body in (b"before the rollback", b"after the rollback"):
+        with mpqueue.Queue(spool) as q:
+            q.put(body, key=key)
+        assert main(["export", str(spool)]) == 0
+        file.write_bytes(capfdbinary.readouterr().out)
+        with mpqueue.Queue(target, key_window=8):
+            for _ in range(2):
+                with file.open() as stdin, patch("sys.stdin", stdin):
+                    assert main(["import", str(target)]) == 0
+        roll_back(snapshot, spool)
+    with mpqueue.Queue(target) as q:
+        assert len(q) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -299,3 +300,27 @@ def test_a_failing_coroutine_can_drain_the_queue_in_a_thread(q: Any) -> None:
     with suppress(OSError):
         asyncio.run(main())
     assert left(q) == (0, 0)
+
+
+def test_a_worker_thread_is_not_affected_by_a_later_failure_of_its_task(q: Any) -> None:
+    started, failing = threading.Event(), threading.Event()
+
+    def worker() -> None:
+        q.get()
+        started.set()
+        failing.wait()
+        q.task_done()
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        running = loop.run_in_executor(None, worker)
+        try:
+            await asyncio.to_thread(started.wait)
+            raise OSError
+        finally:
+            loop.call_soon(failing.set)
+            await running
+
+    with suppress(OSError):
+        asyncio.run(main())
+    assert left(q) == (2, 0)

@@ -472,3 +472,17 @@ def test_a_redrive_into_a_full_queue_reports_its_progress(spool: Path) -> None:
             q.dead.redrive()
         c.take()
         assert (q.dead.redrive(), len(q), len(q.dead)) == (1, 3, 0)
+
+
+def test_a_deleted_dead_letter_queue_is_reported_and_replaced(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"deleted", b"kept"])
+        with q.consumer() as consumer:
+            consumer.reserve().dead_letter()
+        assert len(q.dead) == 1
+        shutil.rmtree(spool / "dead")
+        assert len(q.dead) == 0
+        assert [finding.file for finding in verify(spool).findings] == ["dead"]
+        with q.consumer() as consumer:
+            consumer.reserve().dead_letter()
+        assert q.dead.redrive() == 1
