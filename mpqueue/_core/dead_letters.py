@@ -321,9 +321,9 @@ class DeadLetters(Generic[T]):
                 work.release()
             consumer.checkpoint()
         if work.too_large:
-            first, error = next(iter(work.too_large.items()))
+            first, reason = next(iter(work.too_large.items()))
             raise TooLarge(
-                f"{error}. {count(work.done, 'dead letter', 'were')} moved, and "
+                f"{reason}. {count(work.done, 'dead letter', 'were')} moved, and "
                 f"{len(work.too_large)} could not be; the first of those has the id {first}"
             )
         return work.done

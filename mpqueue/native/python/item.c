@@ -466,7 +466,7 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* A put may reuse the key of an item that was only peeked at, or whose key has a prefix. */
+    /* Reusing the key loses nothing if the item stays queued, or if the stored key differs. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));

@@ -5,7 +5,9 @@
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
  * - It has a delay, and it duplicates an item that this thread is processing.
- * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py. */
+ * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
+ *
+ * I1. A refused put leaves the items of the queue unchanged. */
 #include "python/module.h"
 
 static int refuse(const char *path)

@@ -49,7 +49,8 @@ def test_import_does_not_mistake_a_reused_id_for_a_duplicate(
     spool: Path, key: str | None, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     snapshot, target, file = (spool.with_name(name) for name in ("snapshot", "target", "export"))
-    mpqueue.Queue(spool, segment_size=65536, key_window=8).close()
+    with mpqueue.Queue(spool, segment_size=65536, key_window=8) as q:
+        q.put(b"in the snapshot")
     shutil.copytree(spool, snapshot)
     for body in (b"before the rollback", b"after the rollback"):
         with mpqueue.Queue(spool) as q:
@@ -62,4 +63,4 @@ def test_import_does_not_mistake_a_reused_id_for_a_duplicate(
                     assert main(["import", str(target)]) == 0
         roll_back(snapshot, spool)
     with mpqueue.Queue(target) as q:
-        assert len(q) == 2
+        assert len(q) == 3
