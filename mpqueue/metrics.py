@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue import reader
-from mpqueue._core import forward_state
 from mpqueue._model.stats import Histogram
+from mpqueue.reader import forward_file
 from mpqueue.reader.stats import read_stats
 
 if TYPE_CHECKING:
@@ -278,7 +278,7 @@ def read(path: StrPath) -> Reading:
             else:
                 values = dict(vars(stats))
                 values["queue"] = values.pop("durability")
-            state = forward_state.read(name, view.meta.files_uuid)
+            state = forward_file.read(name, view.meta.files_uuid)
     except (mpqueue.MpqueueError, OSError, ValueError) as error:
         return Reading(queue, {"up": 0}, error)
     if state is not None and state.sink:

@@ -41,6 +41,7 @@ from mpqueue._model import layout, mark
 from mpqueue._model.stats import Backup
 from mpqueue._util import descriptors, progress
 from mpqueue.exceptions import InternalError, MpqueueError
+from mpqueue.reader import forward_file
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
 from mpqueue.reader.files import SEGMENT_NAME, open_file, read_file, read_meta, xxh64
@@ -50,7 +51,7 @@ CHUNK = 1 << 20
 TRIES = 1000
 STAGING_SUFFIX = ".mpqueue-tmp"
 TEMPORARY_META = "making-meta"
-FILES = ("meta", TEMPORARY_META, "cursor", "keys", forward_state.NAME)
+FILES = ("meta", TEMPORARY_META, "cursor", "keys", forward_file.NAME)
 
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
@@ -242,7 +243,7 @@ class _Snapshot:
         if self._meta.options["key_window"]:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
-            self._write_file(target / forward_state.NAME, self._forwarded())
+            self._write_file(target / forward_file.NAME, self._forwarded())
         self._write_file(target / "cursor", 2 * self._cursor(acks))
         self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())
         _sync(target)
@@ -289,7 +290,7 @@ class _Snapshot:
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
         """
         try:
-            return read_file(self._directory / forward_state.NAME)
+            return read_file(self._directory / forward_file.NAME)
         except FileNotFoundError:
             return forward_state.initial_contents(self._directory, self._meta.files_uuid)
 

@@ -26,76 +26,18 @@ import os
 import re
 import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from mpqueue import _native
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import Base, Change, Ledger, Span, position_of
-from mpqueue._model.offset import Offset
+from mpqueue._model.ledger import Base, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
+from mpqueue.reader.forward_file import NAME, UNSAVED, State, journal_line, parse_journal, read
 
-NAME = "forward"
 SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
 
 _REWRITE_BYTES = 1 << 16  # The journal may grow by this much plus its own size between rewrites.
-_UNSAVED = -1
-
-
-class State(NamedTuple):
-    """The contents of the `forward` file.
-
-    Attributes:
-        queue: The UUID of the queue's files. A backup shares it, but a recreated queue does not.
-        sink: A hash of the sink's address, or "" if nothing has been forwarded.
-        name: The name of the queue in the sink.
-        epoch: The epoch of the last confirmed record.
-        seq: The sequence number of the last confirmed record, or 0 if there is none.
-        since: An earlier version removed the records up to this sequence number from the ledger.
-        sent: The total number of records that sinks have confirmed.
-        lost: The number of confirmed records that sinks lost and that could not be resent.
-        offered_epoch: The epoch of the last item that may have been sent.
-        offered_seq: The sequence number of that item.
-        offered_time: No item that was put after this time has been sent.
-        receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
-        rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
-            The acks of all earlier items that the sink accepted are durable.
-        unreported: The part of `lost` that no forwarder has reported on exit yet.
-        origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
-            restored backup.
-        running: The epoch in which the ledger may have unsynced changes, 0 if it has none, or -1 if
-            the journal lacks some changes.
-        size: The length of the journal in bytes.
-    """
-
-    queue: str
-    sink: str = ""
-    name: str = ""
-    epoch: int = 0
-    seq: int = 0
-    since: int = 0
-    sent: int = 0
-    lost: int = 0
-    offered_epoch: int = 0
-    offered_seq: int = 0
-    offered_time: float = 0.0
-    receipt: int = 0
-    rejected: int = 0
-    unreported: int = 0
-    origin: int = 0
-    running: int = _UNSAVED
-    size: int = 0
-
-    @property
-    def offered(self) -> Offset:
-        """The highest offset that may have been sent without being recorded in the ledger."""
-        return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
-
-    @property
-    def offset(self) -> Offset | None:
-        """The offset of the last confirmed record, or None if there is none."""
-        return (self.epoch, self.seq) if self.seq else None
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
@@ -110,16 +52,6 @@ def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
     same name even if its directory is named differently.
     """
     return sector_record.pack(State(queue, name=name_of(path))._asdict())
-
-
-def read(directory: str | os.PathLike[str], queue: str) -> State | None:
-    """Return the state of the queue whose files have the UUID `queue`, or None if it has none."""
-    try:
-        with open(os.path.join(directory, NAME), "rb") as file:
-            state = sector_record.unpack(file.read(sector_record.SIZE), State)
-    except OSError:
-        return None
-    return state if state is not None and state.queue == queue else None
 
 
 class StateFile:
@@ -149,7 +81,7 @@ class StateFile:
         self.state = state if intact else state._replace(running=0)
         self._saved: State | None = None
         self._pending: list[bytes] = []
-        if self._size != state.size or state.running == _UNSAVED:
+        if self._size != state.size or state.running == UNSAVED:
             self.rebase(Base())  # The base may be stale. Without it, more is resent, never less.
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._behind = False  # The disk had no space for a change.
@@ -159,18 +91,13 @@ class StateFile:
 
     def _replay(self, size: int) -> int:
         """Apply the journal up to its first invalid entry, and return the valid length."""
-        done = 0
-        for line in os.pread(self._fileno(), size, sector_record.SIZE).splitlines(keepends=True):
-            if line != _line(line[17:-1]):
-                break
-            entry = json.loads(line[17:])
-            if isinstance(entry, dict):
-                self.base = Base(**entry)
+        entries, length = parse_journal(os.pread(self._fileno(), size, sector_record.SIZE))
+        for entry in entries:
+            if isinstance(entry, Base):
+                self.base = entry
             else:
-                after, until, spans = entry
-                self.ledger.apply(Change(after, until, [Span(*span) for span in spans]))
-            done += len(line)
-        return done
+                self.ledger.apply(entry)
+        return length
 
     def _fileno(self) -> int:
         # Reopen the file if other code closed its descriptor, as a daemonizing process does.
@@ -207,7 +134,7 @@ class StateFile:
             self.sync()
 
     def _commit(self, state: State) -> None:
-        stored = state._replace(running=_UNSAVED) if self._behind else state
+        stored = state._replace(running=UNSAVED) if self._behind else state
         self._behind |= not self._write(sector_record.pack(stored._asdict()), 0)
         self._saved = state
 
@@ -274,17 +201,13 @@ class StateFile:
         self._file.close()
 
 
-def _line(text: bytes) -> bytes:
-    return b"%016x %b\n" % (_native.xxh64(text), text)
-
-
 def _entry(change: Change) -> bytes:
     spans = b",".join(b"[%d,%d,%d,%d]" % span for span in change.spans)
-    return _line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
+    return journal_line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
 
 
 def _base_entry(base: Base) -> bytes:
-    return _line(json.dumps(base._asdict()).encode())
+    return journal_line(json.dumps(base._asdict()).encode())
 
 
 def _snapshot(ledger: Ledger) -> bytes:

@@ -20,7 +20,7 @@ from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
 from mpqueue import _native
-from mpqueue._core.forward_state import State, StateFile, name_of
+from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import (
     Base,
@@ -39,6 +39,7 @@ from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkLost, SinkRefused
+from mpqueue.reader.forward_file import State
 
 _LOOKAHEAD = 1 << 16
 """The number of queued items beyond a batch that one sync of the state file permits sending."""

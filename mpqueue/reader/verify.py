@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from mpqueue._model import layout
 from mpqueue._util.plural import count
 from mpqueue.exceptions import MpqueueError
+from mpqueue.reader import forward_file
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.files import SEGMENT_NAME, Finding, check_keys, has_queue, read_meta
 from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, SKIPPED, TORN, Frame
@@ -173,6 +174,7 @@ def _check(
             text = "is missing although items were dead-lettered: any that it still held are lost"
             findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
+        findings += forward_file.check(inspection.path, inspection.meta.files_uuid)
         scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)

@@ -34,6 +34,7 @@ from mpqueue.forward import (
     SinkUnavailable,
     Source,
 )
+from mpqueue.reader import forward_file
 
 SMALL = {"segment_size": 1 << 16}
 RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]
@@ -117,7 +118,7 @@ class World:
 
     @property
     def state_file(self) -> Path:
-        return self.paths[-1] / forward_state.NAME
+        return self.paths[-1] / forward_file.NAME
 
     def step(self, may_fail: bool = False) -> None:
         self.steps += 1
@@ -321,7 +322,7 @@ class World:
         self.settle()
 
     def settle_origin(self) -> None:
-        state = forward_state.read(self.paths[-1], self.queue._files_uuid)
+        state = forward_file.read(self.paths[-1], self.queue._files_uuid)
         if state is not None and state.name != self.name:
             self.settle()
 
@@ -358,7 +359,7 @@ class World:
 def simulation(options: dict[str, Any]) -> Iterator[World]:
     save, sync = StateFile.save, StateFile.sync
 
-    def save_and_step(file: StateFile, state: forward_state.State) -> None:
+    def save_and_step(file: StateFile, state: forward_file.State) -> None:
         save(file, state)
         world.step()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -11,9 +12,11 @@ from hypothesis import strategies as st
 
 from conftest import OpenQueue
 from mpqueue._core import forward_state
-from mpqueue._core.forward_state import State, StateFile
+from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Change, Kind, Ledger, Span, offset_of, position_of, spans_of
 from mpqueue._util import sector_record
+from mpqueue.cli import main
+from mpqueue.reader.forward_file import State
 
 UNIVERSE = [
     position_of((epoch, seq))
@@ -88,6 +91,40 @@ def test_the_file_stays_small_and_restores_the_ledger(
         assert loaded.ledger.spans[0].kind == Kind.SUMMARY
         assert sum(span.records for span in loaded.ledger.spans) == 299
         assert loaded.state.size < 2000
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("header", "the header is corrupt"),
+        ("journal", "the ledger is corrupt or truncated"),
+        ("truncated", "the ledger is corrupt or truncated"),
+        ("foreign", "belongs to another queue"),
+        ("unreported", "the sink lost 3 items"),
+    ],
+)
+def test_verify_and_doctor_report_problems_in_the_file(
+    open_queue: OpenQueue, spool: Path, capfd: pytest.CaptureFixture[str], fault: str, message: str
+) -> None:
+    def output(command: str) -> str:
+        main([command, str(spool), "--json"])
+        return capfd.readouterr().out
+
+    open_queue().put(b"1")
+    assert main(["forward", str(spool), f"file:{spool}.out", "--once"]) == 0
+    assert '"forward"' not in output("verify")
+    data = bytearray((spool / "forward").read_bytes())
+    state = sector_record.unpack(bytes(data[: sector_record.SIZE]), dict)
+    if fault == "truncated":
+        del data[-1]
+    elif fault in ("header", "journal"):
+        data[20 if fault == "header" else -5] ^= 1
+    else:
+        change = {"queue": "0" * 32} if fault == "foreign" else {"unreported": 3}
+        data[: sector_record.SIZE] = sector_record.pack({**state, **change})
+    (spool / "forward").write_bytes(data)
+    assert message in output("verify")
+    assert message in output("doctor")
 
 
 def test_the_largest_state_fits_in_a_sector() -> None:

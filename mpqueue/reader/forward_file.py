@@ -1,0 +1,153 @@
+"""Read and check the `forward` file, which `mpqueue._core.forward_state` writes."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from mpqueue._model.ledger import Base, Change, Span
+from mpqueue._model.offset import Offset
+from mpqueue._native import xxh64
+from mpqueue._util import sector_record
+from mpqueue._util.plural import count
+from mpqueue.exceptions import FormatError
+from mpqueue.reader.files import Finding, read_file
+
+NAME = "forward"
+UNSAVED = -1
+
+_READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
+_LEDGER_LOST = (
+    "so the forwarder cannot tell which acked items were sent; if the sink lacks any, the next "
+    "`mpqueue forward` requires --acked resend or --acked skip"
+)
+
+
+class State(NamedTuple):
+    """The contents of the `forward` file.
+
+    Attributes:
+        queue: The UUID of the queue's files. A backup shares it, but a recreated queue does not.
+        sink: A hash of the sink's address, or "" if nothing has been forwarded.
+        name: The name of the queue in the sink.
+        epoch: The epoch of the last confirmed record.
+        seq: The sequence number of the last confirmed record, or 0 if there is none.
+        since: An earlier version removed the records up to this sequence number from the ledger.
+        sent: The total number of records that sinks have confirmed.
+        lost: The number of confirmed records that sinks lost and that could not be resent.
+        offered_epoch: The epoch of the last item that may have been sent.
+        offered_seq: The sequence number of that item.
+        offered_time: No item that was put after this time has been sent.
+        receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
+        rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
+            The acks of all earlier items that the sink accepted are durable.
+        unreported: The part of `lost` that no forwarder has reported on exit yet.
+        origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
+            restored backup.
+        running: The epoch in which the ledger may have unsynced changes, 0 if it has none, or -1 if
+            the journal lacks some changes.
+        size: The length of the journal in bytes.
+    """
+
+    queue: str
+    sink: str = ""
+    name: str = ""
+    epoch: int = 0
+    seq: int = 0
+    since: int = 0
+    sent: int = 0
+    lost: int = 0
+    offered_epoch: int = 0
+    offered_seq: int = 0
+    offered_time: float = 0.0
+    receipt: int = 0
+    rejected: int = 0
+    unreported: int = 0
+    origin: int = 0
+    running: int = UNSAVED
+    size: int = 0
+
+    @property
+    def offered(self) -> Offset:
+        """The highest offset that may have been sent without being recorded in the ledger."""
+        return max((self.offered_epoch, self.offered_seq), (self.epoch, self.seq))
+
+    @property
+    def offset(self) -> Offset | None:
+        """The offset of the last confirmed record, or None if there is none."""
+        return (self.epoch, self.seq) if self.seq else None
+
+
+def read(directory: str | os.PathLike[str], queue: str) -> State | None:
+    """Return the state of the queue whose files have the UUID `queue`, or None if it has none."""
+    try:
+        with open(os.path.join(directory, NAME), "rb") as file:
+            state = sector_record.unpack(file.read(sector_record.SIZE), State)
+    except OSError:
+        return None
+    return state if state is not None and state.queue == queue else None
+
+
+def journal_line(text: bytes) -> bytes:
+    """Return the journal line that stores the JSON `text`."""
+    return b"%016x %b\n" % (xxh64(text), text)
+
+
+def parse_journal(journal: bytes) -> tuple[list[Base | Change], int]:
+    """Return the entries before the first invalid one, and their total length in bytes."""
+    entries: list[Base | Change] = []
+    length = 0
+    for line in journal.splitlines(keepends=True):
+        if line != journal_line(line[17:-1]):
+            break
+        entry = json.loads(line[17:])
+        if isinstance(entry, dict):
+            entries.append(Base(**entry))
+        else:
+            after, until, spans = entry
+            entries.append(Change(after, until, [Span(*span) for span in spans]))
+        length += len(line)
+    return entries, length
+
+
+def check(directory: Path, queue: str) -> list[Finding]:
+    """Return a warning for each problem in the file. `queue` is the UUID of the queue's files."""
+    for _ in range(_READ_ATTEMPTS):
+        try:
+            data = read_file(directory / NAME)
+        except FileNotFoundError:
+            return []
+        except FormatError:
+            text = "is not a regular file; move it away, so that `mpqueue forward` can run"
+            return [Finding("warning", NAME, -1, -1, text)]
+        if not (findings := _check_contents(data, queue)):
+            break
+    return findings
+
+
+def _check_contents(data: bytes, queue: str) -> list[Finding]:
+    if not data:  # The file stays empty until the forwarder's first successful connection.
+        return []
+    state = sector_record.unpack(data[: sector_record.SIZE], State)
+    if state is None:
+        return [Finding("warning", NAME, 0, -1, f"the header is corrupt, {_LEDGER_LOST}")]
+    if state.queue != queue:
+        text = f"belongs to another queue ({state.queue}), {_LEDGER_LOST}"
+        return [Finding("warning", NAME, -1, -1, text)]
+    findings = []
+    _, length = parse_journal(data[sector_record.SIZE :][: state.size])
+    if length != state.size:
+        text = (
+            "the ledger is corrupt or truncated; the next `mpqueue forward` reconstructs it, but "
+            "may then overcount the items that the sink loses"
+        )
+        findings.append(Finding("warning", NAME, sector_record.SIZE + length, -1, text))
+    if state.unreported:
+        text = (
+            f"the sink lost {count(state.unreported, 'item')} that could not be resent; "
+            "`mpqueue forward` reports the loss with exit status 5 when it next exits"
+        )
+        findings.append(Finding("warning", NAME, -1, -1, text))
+    return findings
