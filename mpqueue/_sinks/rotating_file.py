@@ -23,7 +23,9 @@ In synced mode, F is flushed after step 2, the checkpoint after step 3, and the 
 rename. Otherwise a power failure may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
-before each batch. Entries that they remove are not written again.
+before each batch. Entries that they remove are not written again, with one exception: if entries
+contain their positions and the last entry of F is before P, then F was replaced by an older copy or
+lost its end. P is then moved back to that entry.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ import fcntl
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple, Self
 
 from mpqueue import _native
@@ -46,6 +48,7 @@ Position = tuple[int, int]
 
 SLOT = sector_record.SIZE
 _TAIL = 64
+_CHUNK = 1 << 16
 _LOCK_WAIT_S = 5.0  # A killed process may release this lock slightly after its consumer role.
 
 
@@ -77,6 +80,7 @@ class RotatingFile:
         max_bytes: int | None = None,
         backups: int | None = None,
         private: bool = False,
+        position_of: Callable[[bytes], Position | None] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -88,6 +92,8 @@ class RotatingFile:
             max_bytes: Rotate before an entry that would make the file larger than this.
             backups: The number of rotated files to keep, or None to keep all.
             private: Whether only the owner may read the file if it has no predecessor.
+            position_of: Returns the position in a line, or None if the line is not a complete
+                entry. It is needed to detect that the file was replaced by an older copy.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -100,6 +106,7 @@ class RotatingFile:
         self._max_bytes = max_bytes
         self._backups = backups
         self._mode = 0o600 if private else 0o666
+        self._position_of = position_of
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
@@ -162,6 +169,15 @@ class RotatingFile:
         """Treat every item as unwritten. The next write stores a new position."""
         self._position_trusted = False
 
+    def refresh(self) -> None:
+        """Update `position` if another program has replaced the file with an older copy."""
+        if not self._resuming and not self._lost and os.path.exists(self.path):
+            self._follow()
+
+    @property
+    def _lost(self) -> bool:
+        return self._sidecar.lost or (self._file is not None and self._file.lost)
+
     def write(
         self,
         entries: Iterable[tuple[Position, bytes]],
@@ -172,7 +188,7 @@ class RotatingFile:
         An entry is never split across files. `times` maps positions to enqueue times. After an
         OSError, the caller can retry the entries for which `contains()` is false.
         """
-        if self._sidecar.lost or (self._file is not None and self._file.lost):
+        if self._lost:
             # The application closed these descriptors, typically by daemonizing, which released the
             # lock. Reload the checkpoint, because another writer may have advanced it since.
             self.close()
@@ -184,10 +200,12 @@ class RotatingFile:
             entries = self._resume(deque(entries), times)
             if not entries:
                 return
+        last = self._position
         self._follow()
+        if self._position != last:  # Appending would hide the missing entries.
+            raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
         lines: list[bytes] = []
         size = self._size
-        last = self._position
         for position, data in entries:
             if self._max_bytes is not None and size and size + len(data) > self._max_bytes:
                 self._append(lines, last, times.get(last, 0.0))
@@ -341,6 +359,11 @@ class RotatingFile:
             self._size += 1
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._flush(self._fd)
+        if self._position_of is not None and self.position is not None:
+            positions = map(self._position_of, _lines_backward(self._fd, self._size))
+            last = next(filter(None, positions), self._position)
+            if last < self._position:
+                self._position, self.enqueued_at = last, 0.0
 
     # ---- The checkpoint file
 
@@ -463,6 +486,19 @@ def _is_corrupt_checkpoint(data: bytes) -> bool:
 def _bytes_before(fd: int, size: int) -> bytes:
     start = max(0, size - _TAIL)
     return os.pread(fd, size - start, start)
+
+
+def _lines_backward(fd: int, size: int) -> Iterator[bytes]:
+    """Yield the lines in the first `size` bytes of a file, beginning with the last one."""
+    parts: list[bytes] = []  # The parts of the current line, in reverse order.
+    for end in range(size, 0, -_CHUNK):
+        start = max(0, end - _CHUNK)
+        first, *others = os.pread(fd, end - start, start).split(b"\n")
+        for line in reversed(others):
+            yield b"".join([line, *reversed(parts)])
+            parts = []
+        parts.append(first)
+    yield b"".join(reversed(parts))
 
 
 def source_uuid(path: str | os.PathLike[str]) -> str | None:

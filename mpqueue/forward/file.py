@@ -8,11 +8,12 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Sequence
+from functools import partial
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
-from mpqueue.forward.jsonl import line
+from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.reader.segment import refuse_queue_file
@@ -74,13 +75,20 @@ class LinesFile:
             max_bytes=self._max_bytes,
             backups=self._backups,
             private=bool(self._decrypted_from),
+            position_of=partial(offset_in, self._queue),
             on_warning=self._warn,
         )
         return self._file
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
-        return None if self._file is None else self._file.position
+        if self._file is None:
+            return None
+        try:
+            self._file.refresh()
+        except OSError as error:
+            raise SinkUnavailable(str(error)) from error
+        return self._file.position
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""

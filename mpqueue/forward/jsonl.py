@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from mpqueue._model.offset import Offset
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.forward.record import Record
 
@@ -24,3 +25,14 @@ def line(queue: str, record: Record, decrypted_from: str) -> bytes:
     if decrypted_from:
         value["codec"] = decrypted_from
     return json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
+
+
+def offset_in(queue: str, text: bytes) -> Offset | None:
+    """Return the offset in a line, or None unless it is a complete line of the queue `queue`."""
+    if not text.startswith(f'{{"id": "{queue}:'.encode()):
+        return None
+    try:
+        _, epoch, seq = json.loads(text)["id"].split(":")
+        return int(epoch), int(seq)
+    except ValueError:
+        return None

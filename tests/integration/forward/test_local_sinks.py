@@ -6,6 +6,7 @@ through its exit status.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import select
@@ -21,7 +22,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
-from mpqueue.forward import open_sink
+from mpqueue.forward import Forwarder, forwarder, open_sink
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -71,6 +72,45 @@ def test_file_receives_each_record_once_despite_kills_and_rotation(
     assert [line["body"] for line in lines(*rotated, tmp_path / "out")] == [
         str(n) for n in range(4000)
     ]
+
+
+@pytest.mark.parametrize("when", ["stopped", "idle", "busy"])
+@pytest.mark.parametrize("how", ["overwritten", "renamed", "torn", "rotated"])
+def test_lines_that_an_older_copy_of_the_file_lacks_are_resent(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str, how: str
+) -> None:
+    """A rotation also removes lines from the file, but must not cause a resend."""
+
+    def replace() -> None:
+        first, second, _ = out.read_bytes().splitlines(keepends=True)
+        older = {"torn": first + second[:-9], "rotated": b""}.get(how, first)
+        if how == "renamed":
+            out.rename(tmp_path / "away")
+        out.write_bytes(older)
+
+    def between() -> None:
+        step = next(steps)
+        if step == 0 and when != "stopped":
+            replace()
+        if step == (2 if when == "idle" else 0):
+            q.put(b"4")
+            q.seal()
+
+    monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0)
+    q, out, steps = open_queue(), tmp_path / "out", itertools.count()
+    items = ["1" * 200_000, "2", "3", "4"]  # The first line is read in several chunks.
+    q.put_many([item.encode() for item in items[:3]])
+    Forwarder(q, open_sink(f"file:{out}")).run(once=True)
+    if when == "stopped":
+        replace()
+    warnings: list[str] = []
+    sink = open_sink(f"file:{out}", on_warning=warnings.append)
+    running = Forwarder(q, sink, on_warning=warnings.append)
+    running.run(heartbeat=between)
+    found = [json.loads(line)["body"] for line in out.read_text().splitlines() if line[-1] == "}"]
+    assert (found, running.resent) == ((["4"], 0) if how == "rotated" else (items, 2))
+    if when == "idle" and how != "rotated":
+        assert "last record is not the one" in warnings[0]
 
 
 def test_a_file_of_another_queue_is_refused(
