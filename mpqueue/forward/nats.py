@@ -15,9 +15,14 @@ such removals from data loss:
 
 - The first and last messages of a batch are sent only after all earlier ones are confirmed. They
   carry the `Mpq-Whole` header, which states that every earlier message was stored.
-- The forwarder saves a receipt, which is the stream sequence number of the last confirmed message.
-  If the stream has not reached that number, or has a different message there, the stream was
-  rolled back.
+- The forwarder saves a receipt, which combines the stream sequence number of the last confirmed
+  message with a hash of the stream's creation time. If the stream has not reached that number, has
+  a different message there, or has a different creation time, it was rolled back or recreated.
+
+The server also acknowledges messages that the stream's settings make it discard, and the settings
+can change at any time. They are therefore checked both before messages are sent and before they are
+reported as stored. The server remembers the id of a discarded message, so a message that it drops
+as a duplicate counts as stored only if the original still exists.
 """
 
 from __future__ import annotations
@@ -27,7 +32,6 @@ import contextlib
 import json
 import re
 import threading
-import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, TypeVar
@@ -52,7 +56,7 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
 _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
-_SETTINGS_CHECK_S = 4.0  # This is shorter than the interval of the forwarder's idle check.
+_SEQ_BITS = 48  # The low bits of a receipt, which hold the stream sequence number.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
@@ -90,8 +94,9 @@ class NatsSubject:
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
         self._warned = False
-        self._checked_at = 0.0
         self._stream = ""
+        self._created = 0  # A hash of the stream's creation time at the last check.
+        self._consumers: set[tuple[str, str]] = set()  # The result of _find_consumers() then.
         self._subject = ""
         self._uuid = ""
         self._confirmed: Offset | None = None
@@ -101,7 +106,7 @@ class NatsSubject:
         self._inbox = ""
         self._batch_id = 0
         self._writing: asyncio.Task[Any] | None = None
-        self._acks: dict[str, Any] = {}
+        self._acks: dict[int, Any] = {}
         self._settled: asyncio.Event
 
     # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
@@ -196,14 +201,10 @@ class NatsSubject:
             await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
         await self._check_settings()
 
-    async def _recheck_settings(self) -> None:
-        if time.monotonic() - self._checked_at >= _SETTINGS_CHECK_S:
-            await self._check_settings()
-
     async def _check_settings(self) -> None:
-        """Refuse a stream that can discard messages. Its settings can change at any time."""
-        self._checked_at = time.monotonic()
-        config = (await self._stream_info()).config
+        """Refuse a stream that can discard messages."""
+        found, self._created = await self._stream_info()
+        config, self._state = found.config, found.state
         has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
         if has_peers and config.num_replicas == 1 and not self._warned:
             self._warned = True
@@ -217,8 +218,9 @@ class NatsSubject:
                 f"the stream {self._stream} is sealed or has no_ack set, so it cannot confirm "
                 "messages; use another stream"
             )
-        unread = config.retention == api.RetentionPolicy.INTEREST and not await self._has_consumer()
-        if unread and not self._options.allow_weak:
+        interest = config.retention == api.RetentionPolicy.INTEREST and not self._options.allow_weak
+        self._consumers = await self._find_consumers() if interest else set()
+        if interest and not self._consumers:
             raise SinkUnavailable(
                 f"the stream {self._stream} has interest retention but no consumers of "
                 f"{self._subject}, so it would discard messages; add a consumer, or pass "
@@ -234,12 +236,21 @@ class NatsSubject:
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
-        self._bounded = config.discard == api.DiscardPolicy.NEW and (
-            (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
-        )
+        self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    async def _check_nothing_discarded(self) -> None:
+        """Raise if the stream may have discarded the messages sent since the previous check."""
+        created, consumers = self._created, self._consumers
+        await self._check_settings()
+        if created != self._created:
+            raise SinkUnavailable(f"the stream {self._stream} was recreated during a batch")
+        if consumers and not consumers & self._consumers:
+            raise SinkUnavailable(
+                f"the consumers of the stream {self._stream} were replaced during a batch"
+            )
 
     async def _create_stream(self, replicas: int) -> None:
         config = api.StreamConfig(
@@ -258,23 +269,37 @@ class NatsSubject:
             await self._create_stream(1)  # A single leaf node also has a cluster name.
         self._stream = STREAM
 
-    async def _stream_info(self) -> Any:
-        found = await self._js.stream_info(self._stream)
+    async def _request(self, operation: str, **arguments: Any) -> Any:
+        """Return a raw JetStream response. Older clients omit creation times when they parse it."""
+        subject = f"{api.DEFAULT_PREFIX}.{operation}.{self._stream}"
+        body = json.dumps(arguments).encode() if arguments else b""
+        return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
+
+    async def _stream_info(self) -> tuple[Any, int]:
+        """Return the stream's description and a non-zero hash of its creation time."""
+        response = await self._request("STREAM.INFO")
+        created = _native.xxh64(response["created"].encode()) >> 32 or 1
+        found: Any = api.StreamInfo.from_response(response)
         # Without a leader, a replica responds with its own state, which may be out of date.
         if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
             raise SinkUnavailable(_NO_LEADER)
-        return found
+        return found, created
 
-    async def _has_consumer(self) -> bool:
-        """Return whether the filter of any JetStream consumer matches the queue's subject."""
+    async def _find_consumers(self) -> set[tuple[str, str]]:
+        """Return the name and creation time of each JetStream consumer of the queue's subject."""
         consumers: list[Any] = []
-        while page := await self._js.consumers_info(self._stream, offset=len(consumers)):
+        while page := (await self._request("CONSUMER.LIST", offset=len(consumers)))["consumers"]:
             consumers += page
-        return any(
-            _matches(pattern, self._subject)
-            for config in (consumer.config for consumer in consumers)
-            for pattern in config.filter_subjects or [config.filter_subject or ">"]
-        )
+        return {
+            (each["name"], each["created"])
+            for each in consumers
+            for pattern in each["config"].get("filter_subjects")
+            or [each["config"].get("filter_subject") or ">"]
+            if _matches(pattern, self._subject)
+        }
+
+    def _receipt_for(self, seq: int) -> int:
+        return self._created << _SEQ_BITS | seq
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
@@ -291,10 +316,10 @@ class NatsSubject:
 
     async def _find_last(self) -> tuple[Offset | None, int]:
         """Return the offset and receipt of the last stored message before any missing one."""
-        await self._recheck_settings()
+        await self._check_settings()
         last = await self._message(subject=self._subject)
         if last is not None and self._offset(last) == self._confirmed:
-            return self._confirmed, last.seq
+            return self._confirmed, self._receipt_for(last.seq)
         end = self._confirmed or _NO_OFFSET
         intact = await self._confirmed_is_intact(last)
         links, receipts, contiguous = await self._chain(last)
@@ -333,7 +358,8 @@ class NatsSubject:
                 message := await self._message(seq=at, subject=self._subject, next=True)
             ):
                 offset = self._offset(message)
-                links[self._after(message)], receipts[offset] = offset, message.seq
+                links[self._after(message)] = offset
+                receipts[offset] = self._receipt_for(message.seq)
                 if CONTIGUOUS in message.headers:
                     contiguous = max(contiguous, offset)
                 at = message.seq + 1
@@ -349,7 +375,8 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        if self.receipt and (message := await self._message(seq=self.receipt)):
+        created, seq = divmod(self.receipt, 1 << _SEQ_BITS)
+        if seq and (message := await self._message(seq=seq)):
             return message.subject == self._subject and self._offset(message) >= self._confirmed
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
         # older message remains, the confirmed one was lost. The stream's sequence counter cannot
@@ -357,8 +384,10 @@ class NatsSubject:
         older = last is not None and self._offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        state = (await self._stream_info()).state
-        return bool(self.receipt <= state.last_seq and state.messages < state.last_seq)
+        found, current = await self._stream_info()
+        if created not in (0, current):  # The receipts of earlier versions have no creation time.
+            return False
+        return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
 
     async def _message(self, **which: Any) -> Any:
         try:
@@ -366,10 +395,10 @@ class NatsSubject:
         except js_errors.NotFoundError:
             return None
 
-    def _id(self, record: Record) -> str:
+    def _id(self, record: Record, salt: int) -> str:
         (epoch, seq), body, _, enqueued_at = record
         which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
-        return f"{self._uuid}:{epoch}:{seq}:{which:x}"
+        return f"{self._uuid}:{epoch}:{seq}:{which ^ salt:x}"
 
     def _offset(self, message: Any) -> Offset:
         uuid, *offset = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
@@ -385,7 +414,7 @@ class NatsSubject:
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
-        await self._recheck_settings()
+        await self._check_settings()
         batch = self._within_limits(batch)
         if batch[0].offset < self._resend_until:
             # This is a resend. _find_last() assumes that no gap precedes the subject's first
@@ -393,7 +422,7 @@ class NatsSubject:
             # the batch before the confirmed record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
-        if self._bounded and not await self._has_capacity(batch):
+        if not self._has_capacity(batch):
             batch = batch[:1]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
@@ -406,41 +435,49 @@ class NatsSubject:
         return accepted
 
     async def _send(self, batch: Sequence[Record]) -> int:
+        """Send records, and return the number of leading ones that the stream has stored."""
+        acks: dict[int, Any] = {}
+        pending, salt = list(range(len(batch))), 0
+        while pending:
+            acks |= await self._exchange(batch, pending, salt)
+            pending = [
+                number
+                for number in pending
+                if acks[number].get("duplicate") and await self._is_gone(acks[number].get("seq"))
+            ]
+            salt += 1  # Send these records again under another id.
+        accepted = _count_accepted([acks[number] for number in range(len(batch))])
+        await self._check_nothing_discarded()
+        self._last = self._confirmed = batch[accepted - 1].offset
+        self.receipt = self._receipt_for(acks[accepted - 1]["seq"])
+        return accepted
+
+    async def _is_gone(self, seq: int | None) -> bool:
+        """Return whether the original of a duplicate has been consumed or discarded."""
+        if not seq:  # The original is still being replicated, or no consumer was interested in it.
+            return bool(self._consumers)
+        return await self._message(seq=seq) is None
+
+    async def _exchange(
+        self, batch: Sequence[Record], numbers: Sequence[int], salt: int
+    ) -> dict[int, Any]:
+        """Publish the records at the given indexes, and return the response to each."""
         self._batch_id += 1
         self._acks = {}
         self._settled.clear()
-        self._wanted = len(batch)
-        before = self._last
-        for number, record in enumerate(batch):
-            offset, body, headers, _ = record
-            fields = {"Nats-Msg-Id": self._id(record), AFTER: f"{before[0]}:{before[1]}"}
+        self._wanted = len(numbers)
+        for number in numbers:
+            record = batch[number]
+            epoch, seq = batch[number - 1].offset if number else self._last
+            fields = {"Nats-Msg-Id": self._id(record, salt), AFTER: f"{epoch}:{seq}"}
             if not number:
                 fields[CONTIGUOUS] = "1"
-            if headers:
-                fields[HEADERS] = json.dumps(dict(headers))
+            if record.headers:
+                fields[HEADERS] = json.dumps(dict(record.headers))
             reply = f"{self._inbox}.{self._batch_id}.{number}"
-            await self._client.publish(self._subject, body, reply=reply, headers=fields)
-            before = offset
+            await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
         await self._settled.wait()
-        accepted = self._count_accepted()
-        self._last = self._confirmed = batch[accepted - 1].offset
-        self.receipt = self._acks[str(accepted - 1)]["seq"]
-        return accepted
-
-    def _count_accepted(self) -> int:
-        """Return the length of the batch prefix that the server has acknowledged."""
-        for number in range(self._wanted):
-            answer = self._acks[str(number)]
-            error = answer.get("error", {})
-            if not error and answer.get("seq"):  # Only stored messages get a sequence number.
-                continue
-            text = error.get("description", "a message was not stored")
-            if error.get("err_code") not in _TOO_LARGE:
-                raise SinkUnavailable(text)
-            if number:
-                return number
-            raise RecordRefused(text)
-        return self._wanted
+        return self._acks
 
     def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:
         """Return the records before the first one that exceeds the server's size limits."""
@@ -458,10 +495,12 @@ class NatsSubject:
             raise RecordRefused(reason)
         return batch
 
-    async def _has_capacity(self, batch: Sequence[Record]) -> bool:
+    def _has_capacity(self, batch: Sequence[Record]) -> bool:
         """Return whether the batch fits in the stream with a wide margin for other publishers."""
-        found = await self._stream_info()
-        config, state = found.config, found.state
+        config, state = self._config, self._state
+        bounded = (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
+        if not bounded or config.discard != api.DiscardPolicy.NEW:
+            return True
         size = sum(map(_size, batch))
         return all(
             (limit or -1) <= 0 or now + 4 * more < limit
@@ -472,8 +511,8 @@ class NatsSubject:
         )
 
     async def _note_ack(self, message: Any) -> None:
-        *_, batch_id, number = message.subject.split(".")
-        if int(batch_id) != self._batch_id:
+        batch_id, number = map(int, message.subject.split(".")[-2:])
+        if batch_id != self._batch_id:
             return
         if message.headers and message.headers.get("Status") == "503":
             self._acks[number] = {"error": {"description": _NO_RESPONDER}}
@@ -481,6 +520,21 @@ class NatsSubject:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._settled.set()
+
+
+def _count_accepted(responses: Sequence[Any]) -> int:
+    """Return the number of leading messages that the server has acknowledged."""
+    for number, response in enumerate(responses):
+        error = response.get("error", {})
+        if not error and response.get("seq"):  # Only stored messages get a sequence number.
+            continue
+        text = error.get("description", "a message was not stored")
+        if error.get("err_code") not in _TOO_LARGE:
+            raise SinkUnavailable(text)
+        if number:
+            return number
+        raise RecordRefused(text)
+    return len(responses)
 
 
 def _sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:

@@ -104,6 +104,7 @@ class Reconciler:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
             self._advance(confirmed)
+        file.state = file.state._replace(since=0)  # The header has no space for a longer value.
 
     # ---- Connecting
 

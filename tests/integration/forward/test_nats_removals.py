@@ -16,7 +16,7 @@ import mpqueue
 from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
+from mpqueue.forward import Forwarder, SinkError, SinkUnavailable, Source, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -91,6 +91,75 @@ def test_recreating_the_stream_while_connected_causes_a_resend(
     running = Forwarder(q, open_sink(nats.url, create=True), on_warning=lambda text: None)
     running.run(once=True, heartbeat=between)
     assert bodies(nats, q) == [b"1", b"2"]
+
+
+def test_recreated_stream_that_others_refilled_and_drained_causes_a_resend(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, retention="workqueue")
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    forward_once(nats.url)
+    nats.call(lambda js: js.delete_stream("mpq"))
+    create_stream(nats, 3, retention="workqueue")
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert "2 resent" in forward_once(nats.url)
+    assert nats.call(lambda js: js.stream_info("mpq")).state.messages == 2
+
+
+@pytest.mark.parametrize("at", [b"1", b"5"], ids=["first", "last"])
+@pytest.mark.parametrize("change", ["limit set", "consumer deleted", "consumer replaced"])
+def test_items_that_a_change_of_settings_discards_during_a_batch_are_sent_again(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, change: str, at: bytes
+) -> None:
+    from nats.aio.client import Client
+
+    async def configure(js: Any, safe: bool) -> None:
+        if change == "limit set":
+            await js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1 if safe else 2)
+        elif safe:
+            await js.add_consumer("mpq", durable_name="reader")
+        else:
+            await js.delete_consumer("mpq", "reader")
+
+    async def interfere(client: Any, subject: str, body: bytes, **options: Any) -> None:
+        if body == at:
+            await configure(client.jetstream(), False)
+        await publish(client, subject, body, **options)
+        if body == at and change == "consumer replaced":
+            await client.flush()
+            while (await client.jetstream().stream_info("mpq")).state.last_seq < int(at):
+                pass
+            await configure(client.jetstream(), True)
+
+    create_stream(nats, retention="limits" if change == "limit set" else "interest")
+    nats.call(lambda js: configure(js, True))
+    q, publish = open_queue(), Client.publish
+    items = [b"1", b"2", b"3", b"4", b"5"]
+    q.put_many(items)
+    with monkeypatch.context() as patch, pytest.raises(SinkError, match=r"max_msgs=2|consumers"):
+        patch.setattr(Client, "publish", interfere)
+        Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
+    nats.call(lambda js: configure(js, True))
+    Forwarder(q, open_sink(nats.url, on_warning=lambda text: None), retry_timeout=0).run(once=True)
+    # Items that the stream had stored before the change were removed by the operator's action.
+    expected = items if at == b"1" else items[-1:]
+    assert {record.body for record in nats.stored(q.uuid)} >= set(expected)
+
+
+def test_a_limit_that_is_set_between_batches_discards_nothing(
+    nats: Nats, open_queue: OpenQueue
+) -> None:
+    def between() -> None:
+        if running.sent:
+            nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=1))
+
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    running = Forwarder(q, open_sink(nats.url, create=True), batch=1)
+    with pytest.raises(SinkError, match="max_msgs=1"):
+        running.run(once=True, heartbeat=between)
+    assert (bodies(nats, q), len(q)) == ([b"1"], 1)
 
 
 @pytest.mark.parametrize("before", [[], [b"0"]], ids=["never forwarded", "forwarded"])
