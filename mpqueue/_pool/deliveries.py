@@ -66,10 +66,15 @@ class Deliveries:
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
         with contextlib.suppress(MpqueueError):
-            # Include the items that the queue dead-lettered itself because of its max_attempts.
-            moved = self.consumer.queue.stats().dead_items - self._dead_before
-            self._summary.dead_lettered = max(self._summary.dead_lettered, moved)
+            if self._summary.dead_lettered > self._moved():
+                self.consumer.next_delay()  # This moves the items that failed their last attempt.
+        with contextlib.suppress(MpqueueError):
+            # The queue's count includes the moves that it made itself, and omits those that failed.
+            self._summary.dead_lettered = self._moved()
         self.consumer.close()
+
+    def _moved(self) -> int:
+        return self.consumer.queue.stats().dead_items - self._dead_before
 
     @property
     def max_attempts(self) -> int:
@@ -97,11 +102,27 @@ class Deliveries:
         return [item for item in items if item not in rejected]
 
     def is_empty(self) -> bool:
-        """Return whether no delayed item remains. Call this only after finding no ready item."""
-        try:
-            return self.consumer.next_delay() is None
-        except Sealed:
-            return True
+        """Return whether no delayed item remains. Call this only after finding no ready item.
+
+        If items remain that the queue could not dead-letter, stop the run with an error.
+        """
+        queue = self.consumer.queue
+        with contextlib.suppress(Sealed):
+            if self.consumer.next_delay() is not None:
+                return False
+            # The items that are waiting to be dead-lettered count as delayed. So do unflushed
+            # delayed items, which the consumer sees only after a flush.
+            if stuck := queue.stats().delayed_items:
+                queue.flush()
+                if self.consumer.next_delay() is not None:
+                    return False
+                if stuck := min(stuck, queue.stats().delayed_items):
+                    text = (
+                        f"{queue.path}: cannot dead-letter {count(stuck, 'item')} that reached "
+                        "max_attempts; run `mpqueue doctor`, fix the cause and run this again"
+                    )
+                    self._stop(Full(text))
+        return True
 
     def begin(self, items: Items) -> None:
         """Count an attempt for items whose job is starting or running. This is idempotent."""

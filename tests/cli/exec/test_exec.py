@@ -379,6 +379,19 @@ def test_full_dead_letter_queue_stops_the_worker_after_the_other_items(rig: Rig)
     assert [body for body, _, _ in rig.dead_letters()] == [b"first", b"data"]
 
 
+def test_an_item_past_max_attempts_is_counted_only_if_it_was_moved(rig: Rig) -> None:
+    rig.q.put(b"first")
+    with rig.q.consumer() as consumer:
+        consumer.reserve().dead_letter("bad")
+    assert rig.q.dead.queue is not None
+    rig.q.dead.queue.set_options(capacity=1)
+    rig.q.set_options(max_attempts=1)
+    rig.q.put(b"bad")
+    stderr = rig.run("--", "false", code=6)
+    assert "0 dead letters" in stderr and "cannot dead-letter 1 item" in stderr, stderr
+    assert len(rig.q) == 1
+
+
 def test_decrypted_items_are_not_imported_into_a_plain_queue(tmp_path: Path) -> None:
     pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
     keys = tmp_path / "keys"
