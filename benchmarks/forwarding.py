@@ -1,6 +1,6 @@
 """Compare `mpqueue.forward` with direct use of each broker's client library.
 
-Both send 256-byte items in batches of 512 and wait for each batch to be confirmed. Both also make
+Both send the same 256-byte items in batches of 512 and wait for each confirmation. Both also make
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
 queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
@@ -212,10 +212,9 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     with contextlib.closing(_servers()) as servers:
         for kind, forwarder, peer in servers:
             contenders = harness.available(forwarder, peer)
-            report = harness.Report(
-                f"{kind}: batches of {BATCH}, 256 bytes per item",
-                harness.interleave(contenders, options, producers=0, consumers=0),
-            )
+            # The forwarder's time to connect would make its own calibration choose short runs.
+            rows = harness.interleave(contenders, options, producers=0, consumers=0, reference=peer)
+            report = harness.Report(f"{kind}: batches of {BATCH}, 256 bytes per item", rows)
             ours = contenders[0].name
             report.ratio(f"forward/{kind}", f"forward / {peer.name}", ours, peer.name)
             reports.append(report)

@@ -213,11 +213,19 @@ def run_once(system: System, producers: int, consumers: int, items: int, scratch
 
 
 def interleave(
-    systems: Sequence[System], options: Options, *, producers: int, consumers: int
+    systems: Sequence[System],
+    options: Options,
+    *,
+    producers: int,
+    consumers: int,
+    reference: System | None = None,
 ) -> list[Row]:
-    """Measure every system once per round, in runs calibrated to last `options.seconds`."""
+    """Measure every system once per round, in runs calibrated to last `options.seconds`.
+
+    If `reference` is given, every system gets the number of items that is calibrated for it.
+    """
     count: dict[str, int] = {}
-    for system in systems:
+    for system in systems if reference is None else [reference]:
         items = CALIBRATION_ITEMS * max(1, producers)
         while True:
             rate = run_once(system, producers, consumers, items, options.directory)
@@ -228,7 +236,8 @@ def interleave(
     rates: dict[str, list[float]] = {system.name: [] for system in systems}
     for turn in range(options.rounds):
         for system in (systems, list(reversed(systems)))[turn % 2]:
-            rate = run_once(system, producers, consumers, count[system.name], options.directory)
+            items = count[(reference or system).name]
+            rate = run_once(system, producers, consumers, items, options.directory)
             rates[system.name].append(rate)
     return [Row(system.name, rates[system.name], system.note) for system in systems]
 
