@@ -289,13 +289,3 @@ bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t toke
     mpq_consumer_unlock_if_local(consumer, locked);
     return in_flight;
 }
-
-void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                        bool prefetched)
-{
-    const bool locked = mpq_consumer_lock_if_local(consumer);
-    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token))
-        entry->prefetched = prefetched;
-    mpq_consumer_unlock_if_local(consumer, locked);
-}

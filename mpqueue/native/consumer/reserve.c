@@ -242,7 +242,8 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
                               struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
-    if (check_pending(consumer, error))
+    /* Check the deadlines only at the start of a batch, so that it cannot contain an item twice. */
+    if (wanted != 0 && check_pending(consumer, error))
         return error->status;
     mpq_status status = next_ready(consumer, range, wanted, &out, error);
     if (status != MPQ_OK)

@@ -422,9 +422,12 @@ struct mpq_run {
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
- * yet. mpq_ack_up_to does not ack prefetched items. */
-void mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+ * yet. mpq_ack_up_to does not ack a prefetched item, and its lease starts again when the flag is
+ * cleared. Returns false if the delivery has ended. */
+bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
+/* Returns whether the queue has a lease_timeout. The consumer must be open. */
+bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Declares that the caller supervises the processing of each item. Later deliveries have no lease.
  * They count as attempts only when mpq_count_attempt is called for them, so if the consumer dies,
  * items whose processing never started do not use up an attempt. The caller must call

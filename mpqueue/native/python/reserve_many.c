@@ -3,7 +3,8 @@
  * Both reserve items in chunks until they reach their limit or the linger time ends. The linger
  * time is how long a call waits for more items after it has the first one.
  *
- * I1. An item that was reserved but cannot be returned to the caller is nacked. */
+ * I1. An item that was reserved but cannot be returned to the caller is nacked.
+ * I2. No lease expires while a call lingers, so a batch never contains an item twice. */
 #include "python/module.h"
 
 #define CHUNK 256u /* maximum number of items per core call */
@@ -133,23 +134,26 @@ static enum step collector_step(struct consumer_object *self, struct collector *
 }
 
 /* Sets or clears the `prefetched` flag of the collected items. The flag means that the application
- * has not received them yet. It also prevents ack_up_to() in another thread from acking them while
- * this call waits for more items. */
-static void collector_set_prefetched(struct role *role, struct collector *collector,
+ * has not received them yet. While this call collects more items, the flag keeps their leases from
+ * expiring, and keeps ack_up_to() in another thread from acking them. Returns false if the delivery
+ * of one of them has already ended. */
+static bool collector_set_prefetched(struct role *role, struct collector *collector,
                                      bool prefetched)
 {
     const uint64_t end = prefetched ? collector->got : collector->prefetched;
+    bool in_flight = true;
     for (uint64_t i = prefetched ? collector->prefetched : 0;
          i < end && role_check(role, NULL) == MPQ_OK; i++) {
         if (collector->batch) {
             const struct reserved_entry *entry = &collector->batch->entries[i];
-            mpq_set_prefetched(role->consumer, entry->seq, entry->token, prefetched);
+            in_flight &= mpq_set_prefetched(role->consumer, entry->seq, entry->token, prefetched);
         } else {
             const struct item_object *item = (void *)PyList_GetItem(collector->list, (Py_ssize_t)i);
-            mpq_set_prefetched(role->consumer, item->seq, item->token, prefetched);
+            in_flight &= mpq_set_prefetched(role->consumer, item->seq, item->token, prefetched);
         }
     }
     collector->prefetched = prefetched ? end : 0;
+    return in_flight;
 }
 
 static int collector_run(struct consumer_object *self, struct collector *collector, uint64_t linger,
@@ -166,6 +170,11 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             uint64_t end = deadline_after(linger);
             deadline = end < deadline ? end : deadline;
         }
+        /* Stop if a lease has already expired, because the next step could reserve that item
+         * again. */
+        if (role_check(self->role, NULL) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
+            !collector_set_prefetched(self->role, collector, true))
+            break;
         enum step step = collector_step(self, collector, lingering ? linger == 0 : timeout == 0);
         if (step == STEP_ERROR)
             return -1;
@@ -178,7 +187,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         if (!work && (last || (lingering && linger == 0)))
             break;
         worked_at = collector->got;
-        collector_set_prefetched(self->role, collector, true);
+        if (!collector_set_prefetched(self->role, collector, true))
+            break;
         int more = wait_for_items(self, deadline);
         if (more < 0)
             return -1;

@@ -1,6 +1,6 @@
 /* lease.c - Redeliver items that are not settled within lease_timeout.
  *
- * I1. Only in-flight items have a lease.
+ * I1. Only in-flight items that the application has received have a lease.
  * I2. A delivery is stale as soon as its lease expires, even before the item is made ready
  *     again. */
 #include "retry/lease.h"
@@ -78,4 +78,26 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
+}
+
+bool mpq_grants_leases(const struct mpq_consumer *consumer)
+{
+    return mpq_load(consumer->queue->control->lease_timeout_ns) != 0;
+}
+
+bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
+                        bool prefetched)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const bool in_flight = locked && mpq_entry_is_in_flight(consumer, entry, seq, token);
+    if (in_flight && entry->prefetched != prefetched) {
+        entry->prefetched = prefetched;
+        if (!prefetched)
+            mpq_lease_begin(consumer, entry);
+        else if (entry->heap_index != 0)
+            mpq_heap_remove(&consumer->leases, entry);
+    }
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return in_flight;
 }

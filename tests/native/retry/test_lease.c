@@ -14,11 +14,12 @@
 static struct fixture fixture;
 static struct mpq_io table;
 static uint64_t now = 5 * SECOND, seed;
+static _Thread_local uint64_t tick; /* how far each reading of the clock advances it */
 
 static uint64_t fake_clock(mpq_io *io)
 {
     (void)io;
-    return now;
+    return tick != 0 ? now += tick : now;
 }
 
 static struct mpq_queue *start(uint64_t lease_ns)
@@ -215,11 +216,33 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     end(queue);
 }
 
+static void test_a_slow_batch_does_not_contain_an_item_twice(void)
+{
+    struct mpq_queue *queue = start(SECOND);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_error error;
+    struct mpq_item items[4];
+    uint32_t taken;
+    put_ok(queue, "a", 1);
+    put_ok(queue, "b", 1);
+    tick = 2 * SECOND;
+    CHECK_STATUS(mpq_reserve_many_try(consumer, items, 4, 0, &taken, &error), MPQ_OK, error);
+    tick = 0;
+    CHECK_EQ(taken, 2);
+    for (uint32_t i = 0; i < taken; i++) {
+        CHECK_EQ(items[i].seq, i + 1);
+        mpq_segment_release(items[i].segment);
+    }
+    close_consumer(consumer);
+    end(queue);
+}
+
 int main(int argc, char **argv)
 {
     seed = test_seed(argc, argv);
     RUN(test_leases_expire_exactly_when_due);
     RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);
+    RUN(test_a_slow_batch_does_not_contain_an_item_twice);
     return 0;
 }

@@ -284,3 +284,15 @@ def test_an_item_whose_lease_has_expired_counts_as_ready(open_queue: OpenQueue) 
         item = c.reserve()
         item.extend_lease(0)
         assert (q.qsize(), q.empty(), q.stats().reserved_items) == (1, False, 0)
+
+
+@pytest.mark.parametrize("method", ["reserve_many", "reserve_buffer"])
+def test_leases_do_not_run_while_a_batch_lingers(open_queue: OpenQueue, method: str) -> None:
+    q = open_queue(lease_timeout=0.02, max_attempts=2)
+    q.put(b"job")
+    with q.consumer() as c:
+        batch = getattr(c, method)(10, linger=0.2)
+        assert (len(batch), len(q.dead), q.stats().items_delivered) == (1, 0, 1)
+        q.set_options(lease_timeout=None)
+        with c.reserve() as again:  # The first lease started when the batch was returned.
+            assert again.attempts == 2
