@@ -27,9 +27,9 @@ add_library(mpqcore STATIC
   log/disk_usage.c log/flush.c log/flush_timer.c log/frame.c log/generations.c log/mark.c
   log/quarantine.c log/segment.c log/segment_check.c log/sigterm.c log/watermark.c
   producer/body.c producer/claim.c producer/dedup.c producer/dedup_file.c producer/put.c
-  ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure.c ack/heap.c ack/held.c
+  ack/ack.c ack/attempts.c ack/corruption.c ack/cursor.c ack/failure_history.c ack/heap.c ack/held.c
   ack/held_load.c ack/inflight.c ack/reclaim.c ack/recount.c ack/reread.c ack/timer.c ack/view.c
-  ack/order.c ack/trim.c ack/window.c
+  ack/fairness.c ack/trim.c ack/window.c
   retry/compaction.c retry/dead_letter.c retry/isolation.c retry/item_copy.c retry/lease.c
   retry/nack.c retry/redrive.c retry/requeue.c
   consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c

@@ -20,7 +20,7 @@ from collections.abc import Collection
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
-_DOUBLINGS_MAX = 24
+_DOUBLINGS_MAX = 8
 
 
 def _time_limit(extra: int) -> float:

@@ -24,7 +24,7 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 #include "ack/cursor.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "ack/window.h"

@@ -5,7 +5,7 @@
  *
  * An attempt is confirmed if no other item can have caused it to fail: the item was nacked,
  * its lease expired, or nothing else was in flight. If the consumer dies with several items in
- * flight, their attempts remain unconfirmed (see ack/order.c and retry/isolation.c).
+ * flight, their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller

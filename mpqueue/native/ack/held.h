@@ -100,7 +100,7 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
 /* Returns the ready entry with the lowest key that is at least `key`, or NULL. If `key` is a seq,
- * the search may overlook repeated failures (see order.c). */
+ * the search may overlook repeated failures (see fairness.c). */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

@@ -18,7 +18,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 #include "ack/recount.h"
 #include "ack/timer.h"
 
@@ -42,7 +42,7 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     if (deadline != 0) {
         mpq_delay_begin(consumer, &found, deadline);
     } else {
-        const uint64_t key = mpq_order_inherit(consumer, item);
+        const uint64_t key = mpq_fairness_inherit(consumer, item);
         mpq_heap_set(&consumer->ready, &found, key != 0 ? key : mpq_ready_key(consumer, &found));
     }
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);

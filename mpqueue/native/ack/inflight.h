@@ -45,7 +45,7 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
     uint64_t last_key; /* No copy has had a higher key in the ready heap. */
 };
 
-struct mpq_order { /* see order.c */
+struct mpq_fairness { /* see fairness.c */
     uint64_t others_end; /* Unread items below this seq go before repeated failures. */
     uint64_t retries; /* the number of keys that have been given to retries */
     uint64_t pass_end; /* The latest drain() delivers only items whose key is below this one. */
@@ -75,7 +75,7 @@ struct mpq_consumer {
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     struct mpq_isolation isolation;
-    struct mpq_order order;
+    struct mpq_fairness fairness;
     struct mpq_copies copies;
     uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
     uint32_t next_token;

@@ -11,7 +11,7 @@
 #include "ack/timer.h"
 
 #include "log/frame.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 
 /* A change of the wall clock is ignored if it is smaller than this. */
 #define CLOCK_STEP_NS ((int64_t)MPQ_MS)
@@ -191,7 +191,7 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
             return mpq_fail_memory(consumer, error);
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
-        uint64_t key = mpq_order_retry(consumer, entry);
+        uint64_t key = mpq_fairness_retry(consumer, entry);
         if (key == 0)
             key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);

@@ -20,7 +20,7 @@
 #include "shm/wait.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 #include "ack/held_load.h"
 #include "ack/inflight.h"
 #include "ack/reclaim.h"

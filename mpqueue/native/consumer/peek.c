@@ -9,7 +9,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "retry/dead_letter.h"

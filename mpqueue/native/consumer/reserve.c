@@ -1,6 +1,6 @@
 /* reserve.c - Deliver the next ready item.
  *
- * The item comes from the ready heap or, if that is empty, from the scan. ack/order.c describes
+ * The item comes from the ready heap or, if that is empty, from the scan. ack/fairness.c describes
  * the exceptions. A run is a series of equally sized items that are adjacent in one segment.
  *
  * I1. The header and body checksums are verified before an item is delivered.
@@ -15,7 +15,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 #include "ack/reread.h"
 #include "ack/window.h"
 #include "retry/compaction.h"
@@ -85,7 +85,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (status != MPQ_OK)
         return status;
     if (range->first == 0)
-        consumer->order.pass_end = MPQ_KEY_RETRY | consumer->order.retries;
+        consumer->fairness.pass_end = MPQ_KEY_RETRY | consumer->fairness.retries;
     struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
     if (entry != NULL && mpq_heap_key(&consumer->ready, entry) < range->end) {
         range->next = mpq_heap_key(&consumer->ready, entry) + 1;
@@ -103,7 +103,7 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     do
         entry = mpq_ready_from(consumer, MPQ_KEY_OVERDUE);
     while (entry != NULL && mpq_separate(consumer, entry));
-    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= consumer->order.pass_end)
+    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= consumer->fairness.pass_end)
         return MPQ_EMPTY;
     range->next = range->end;
     return read_ready(consumer, entry, out, error);

@@ -22,7 +22,7 @@
 #include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/inflight.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "ack/window.h"
@@ -62,7 +62,7 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {
-    const uint64_t key = mpq_order_inherit(consumer, out);
+    const uint64_t key = mpq_fairness_inherit(consumer, out);
     if (key == 0)
         return STEP_ITEM;
     struct mpq_entry *entry = mpq_ready_entry(consumer, out);

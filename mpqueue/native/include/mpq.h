@@ -370,7 +370,7 @@ void mpq_consumer_free(struct mpq_consumer *consumer);
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
 
-/* Reserves the next ready item (see ack/order.c) and verifies its checksums. If the queue has a
+/* Reserves the next ready item (see ack/fairness.c) and verifies its checksums. If the queue has a
  * lease_timeout, the item becomes ready again when its lease expires.
  *   MPQ_OK       *item is filled.
  *   MPQ_EMPTY    No item is ready.

@@ -21,7 +21,7 @@
 #include "shm/handle.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "retry/item_copy.h"
 #include "retry/requeue.h"

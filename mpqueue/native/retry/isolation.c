@@ -17,7 +17,8 @@
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
-#define DOUBLINGS_MAX 24u /* prevents an overflow */
+/* Limits the time to about 43 minutes, even if max_attempts is far below an item's attempts. */
+#define DOUBLINGS_MAX 8u
 #define POSTPONE_NS (250 * MPQ_MS)
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)

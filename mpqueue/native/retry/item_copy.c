@@ -14,7 +14,7 @@
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 
 #define EXT_MAX 65528u
 #define ENTRY(length) ((4u + (length) + 7u) & ~7u)

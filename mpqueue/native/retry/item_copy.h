@@ -3,7 +3,7 @@
 #define MPQ_RETRY_ITEM_COPY_H
 
 #include "include/mpq.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 
 enum mpq_copy_target {
     MPQ_COPY_TO_DEAD_LETTERS, /* to dead/ */

@@ -8,8 +8,8 @@
 #include "shm/handle.h"
 #include "ack/ack.h"
 #include "ack/cursor.h"
-#include "ack/failure.h"
-#include "ack/order.h"
+#include "ack/failure_history.h"
+#include "ack/fairness.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "retry/nack.h"
@@ -40,7 +40,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         const mpq_status status = mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
         if (status != MPQ_OK)
             return status;
-        const uint64_t key = mpq_order_retry(consumer, entry);
+        const uint64_t key = mpq_fairness_retry(consumer, entry);
         if (key != 0)
             mpq_heap_set(&consumer->ready, entry, key);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);

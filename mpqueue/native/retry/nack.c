@@ -13,7 +13,7 @@
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/cursor.h"
-#include "ack/order.h"
+#include "ack/fairness.h"
 #include "ack/timer.h"
 
 #define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
@@ -55,7 +55,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
     if (count_attempt)
-        mpq_order_note_failure(consumer, entry);
+        mpq_fairness_note_failure(consumer, entry);
     /* Clear the token so that a late ack of this delivery fails as stale, even if the item has been
      * skipped by then. */
     entry->token = 0;

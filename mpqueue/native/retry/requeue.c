@@ -16,7 +16,7 @@
 #include "producer/put.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 #include "ack/inflight.h"
 #include "ack/reread.h"
 #include "ack/timer.h"

@@ -4,7 +4,7 @@
 #define MPQ_RETRY_REQUEUE_H
 
 #include "include/mpq.h"
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 
 /* Keeps the consumer open until mpq_move_end(). Returns false if it is already closing. */
 bool mpq_move_begin(struct mpq_consumer *consumer);

@@ -6,7 +6,7 @@
 
 /* Returns whether `item` may follow the earlier deliveries, whose state is in *last (at first 0).
  * Items are delivered in seq order, but a compacted item may take the place of its original. An
- * item that has failed twice may be overtaken (see ack/order.c). */
+ * item that has failed twice may be overtaken (see ack/fairness.c). */
 static inline bool is_in_order(const struct mpq_item *item, uint64_t *last)
 {
     if (item->attempts > 2)

@@ -1,10 +1,11 @@
-/* failure.c - Record the first and last failure of each item, for inclusion in its dead letter.
+/* failure_history.c - Record the first and last failure of each item, for inclusion in its dead
+ * letter.
  *
  * The history is a bounded hash table in the consumer's memory, so it is lost if the consumer dies.
  * Failures are recorded only if max_attempts is set, and are dropped when the item is settled.
  *
  * I1. The table has at most NODES_MAX entries and is protected by consumer->mutex. */
-#include "ack/failure.h"
+#include "ack/failure_history.h"
 
 #include <string.h>
 

@@ -1,4 +1,4 @@
-/* test_order.c - Test that items that fail repeatedly do not starve the other items. */
+/* test_fairness.c - Test that items that fail repeatedly do not starve the other items. */
 #include "timed.h"
 
 #define OTHERS 1000u /* the number of items that go first after a repeated failure */

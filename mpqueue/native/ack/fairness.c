@@ -1,4 +1,4 @@
-/* order.c - Keep items that fail repeatedly from starving the other items.
+/* fairness.c - Keep items that fail repeatedly from starving the other items.
  *
  * Ready items are normally delivered in seq order, so a retry goes before every newer item. Backoff
  * alone does not make that fair. A dozen slow failures take longer than the longest delay, and an
@@ -12,7 +12,7 @@
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due, and items that crashed the consumer in the order of their attempts.
  * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */
-#include "ack/order.h"
+#include "ack/fairness.h"
 
 #include "log/frame.h"
 #include "ack/attempts.h"
@@ -37,7 +37,7 @@ static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t atte
 static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
 {
     end = mpq_min64(end, mpq_tail_read(consumer->queue->control).next_seq);
-    consumer->order.others_end = mpq_max64(consumer->order.others_end, end);
+    consumer->fairness.others_end = mpq_max64(consumer->fairness.others_end, end);
 }
 
 static uint64_t make_key(uint64_t kind, uint64_t rank, uint64_t seq, unsigned seq_bits)
@@ -46,7 +46,7 @@ static uint64_t make_key(uint64_t kind, uint64_t rank, uint64_t seq, unsigned se
     return kind | rank << seq_bits | (seq & ((1ULL << seq_bits) - 1));
 }
 
-uint64_t mpq_order_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
+uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const struct mpq_frame *header = &item->frame.header;
@@ -67,17 +67,17 @@ uint64_t mpq_order_inherit(struct mpq_consumer *consumer, const struct mpq_scan_
     return make_key(MPQ_KEY_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
 }
 
-uint64_t mpq_order_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     /* An item without attempts left is dead-lettered or isolated as soon as it is next in line. */
     if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;
-    return MPQ_KEY_RETRY | consumer->order.retries++;
+    return MPQ_KEY_RETRY | consumer->fairness.retries++;
 }
 
-void mpq_order_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     if (failed_repeatedly(consumer, entry->attempts))

@@ -1,6 +1,6 @@
-/* failure.h - Failure history of items, kept for their dead letters. */
-#ifndef MPQ_ACK_FAILURE_H
-#define MPQ_ACK_FAILURE_H
+/* failure_history.h - Failure history of items, kept for their dead letters. */
+#ifndef MPQ_ACK_FAILURE_HISTORY_H
+#define MPQ_ACK_FAILURE_HISTORY_H
 
 #include "include/mpq.h"
 
