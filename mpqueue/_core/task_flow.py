@@ -93,7 +93,7 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     """Judge the task_done() call that the instruction at `offset` makes, directly or not."""
     flow = ControlFlow(code)
     done, gets = flow.at(offset), {flow.at(each) for each in known_gets}
-    if done in gets:  # One call gets the item and finishes it.
+    if done in gets:  # get() and task_done() ran within the same call from this function.
         return Verdict.PLAIN
     if code.co_name in _NEXT:
         return Verdict.YIELDS if gets and done < min(gets) else Verdict.FINISHED
@@ -104,7 +104,8 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         if follows_yield(each) and not flow.yields_constant(each.offset)
     }
     if not gets:
-        # The values come from elsewhere. Assume that each iteration of the loop receives one.
+        # No get() was seen in this function, so assume that each iteration of its loop receives one
+        # value from other code.
         head = min(flow.reachable([done]), default=done)
         earlier = {each for each in yields if each < head}
         gets = {0 if head >= done or (earlier and earlier == yields) else head}

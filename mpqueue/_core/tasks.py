@@ -296,7 +296,8 @@ class Tasks(FastTasks):
         caller must hold the lock, and must have called _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
-        # An executor's thread may run the next task_done() for a coroutine that has failed.
+        # Keep an executor's thread on the general path, because its next task_done() may be for a
+        # coroutine that has failed.
         if self._interrupted or (stack.awaited and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:

@@ -29,7 +29,7 @@ class Unwinding(NamedTuple):
     notes: dict[str, Any]  # Shared by all calls that are made during the same exception.
 
     def count(self, step: int) -> bool:
-        """Count a get() (+1) or task_done() (-1), and return whether its work was cut short.
+        """Count a get() (+1) or task_done() (-1), and return whether the exception ended its work.
 
         An exception handler may get and finish items itself, for example to drain the queue. The
         result is True only for a task_done() that matches no get() during the same exception.
@@ -86,7 +86,8 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
             if hasattr(type(future), "add_done_callback") and future.done():
                 if future.cancelled():
                     return True, interruption()
-                # Calling exception() would stop asyncio from logging an unretrieved exception.
+                # Read the private attribute, because calling exception() would stop asyncio from
+                # logging an exception that the application never retrieved.
                 if (error := getattr(future, "_exception", None)) is not None and not handled:
                     return True, Unwinding(type(error), get_ident(), {})
     return True, None

@@ -67,9 +67,11 @@ class Deliveries:
         """Complete the summary, make the acks durable and release the consumer role."""
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
-                self.consumer.next_delay()  # This moves the items that failed their last attempt.
+                # This call dead-letters the items that failed their last attempt.
+                self.consumer.next_delay()
         with contextlib.suppress(MpqueueError):
-            # The queue's count includes the moves that it made itself, and omits those that failed.
+            # Use the queue's count of dead letters. It includes those that the queue made itself,
+            # and omits the items that could not be moved.
             self._summary.dead_lettered = self._moved()
         self.consumer.close()
 

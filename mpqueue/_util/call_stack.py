@@ -51,7 +51,8 @@ def capture(depth: int) -> Stack:
     link, error, end = task and task.get_coro(), None, len(frames)
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
-            # The awaitable that advances an asynchronous generator has no attribute for it.
+            # `link` may be advancing an asynchronous generator. It has no attribute that names the
+            # generator, so search the objects that it refers to.
             link = next((x for x in gc.get_referents(link) if type(x) is AsyncGeneratorType), None)
             continue
         # The last referent of a suspended coroutine is the exception that it is handling, if any.

@@ -37,7 +37,7 @@ class Isolation:
     def __init__(self, in_flight: Collection[int]) -> None:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
-        self._extra = 0  # Its attempts beyond max_attempts before that delivery.
+        self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.

@@ -34,7 +34,7 @@ class Delivery:
     acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
-    thread: int = 0  # The thread that did so last.
+    thread: int = 0  # The thread that last read the item or entered its `with` block.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -107,7 +107,8 @@ class StoreItem(Generic[T]):
         cipher = self._consumer.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
-        # Python shares one-byte objects, so their identity does not reveal a retry.
+        # Do not remember a one-byte key. Python shares such objects, so an unrelated put could pass
+        # the same object.
         if key is not None and len(key) > 1 and self._delivery is not None:
             if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
                 retries.this_thread.key = last

@@ -34,7 +34,7 @@ struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* when other items stop waiting for a suspect */
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
-    uint16_t attempts; /* the attempts of `seq` before that delivery */
+    uint16_t attempts; /* that suspect's attempts before that delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
     bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };

@@ -6,8 +6,8 @@
  *
  * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
  *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead.
- * I2. A segment with views cannot be trimmed. To keep long jobs from using up max_segments or the
- *     disk, no further segment gets views while their segments take up too much space. */
+ * I2. A segment with views cannot be trimmed. While such segments take up too much of max_segments
+ *     or the disk, bodies in later segments are copied instead of viewed. */
 #include <fcntl.h>
 
 #include "shm/control.h"

@@ -466,7 +466,8 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* Reusing the key loses nothing if the item stays queued, or if the stored key differs. */
+    /* Remember the key only if a put with it could lose the job. It cannot if the item stays
+     * queued, or if the item is stored under another key. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));

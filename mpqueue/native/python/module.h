@@ -453,7 +453,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 
 /* ---- put_retry.c */
 
-/* Returns a copy of an item's key for Item.key, and remembers it for retry_key_refuse(). */
+/* Returns a new bytes object for Item.key, and remembers that object for retry_key_refuse(). */
 PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
 /* These functions raise ValueError and return -1 if the put is a retry that would be lost. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);

@@ -370,7 +370,8 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
         elif free >= options["segment_size"]:
             text += " or set a lower max_bytes"
     yield Advice("warning" if free < growth else "ok", "disk", text)
-    # The producer may have had limits that doctor cannot test, or the cause may be gone.
+    # Only warn, because the producer may have had limits that doctor cannot test, or the cause may
+    # be gone.
     if view.source.control is not None and (refused := view.source.control.values["refused_bytes"]):
         text = (
             f"the last put that needed a new segment could not allocate "
