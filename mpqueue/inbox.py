@@ -30,7 +30,7 @@ from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.yield_check import refuse_yield
-from mpqueue.exceptions import Closed, Poisoned, StaleItem
+from mpqueue.exceptions import Closed, Poisoned, StaleItem, UnsettledItem
 from mpqueue.pipeline import _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
@@ -49,6 +49,17 @@ class _Acked(NamedTuple):
     seq: int
     explicit: bool  # The key comes from a `once-id` header.
     unique: bool  # The queue cannot contain a copy of the item.
+
+
+class _WatchedList(list[T]):
+    """A list that records how many of its elements the longest loop over it has reached."""
+
+    reached = 0
+
+    def __iter__(self) -> Iterator[T]:
+        for number, element in enumerate(super().__iter__(), 1):
+            self.reached = max(self.reached, number)
+            yield element
 
 
 class Inbox:
@@ -151,6 +162,7 @@ class Inbox:
 
         Raises:
             TransactionError: See `once()`.
+            UnsettledItem: The block left a loop over the items early. Nothing was committed.
         """
         refuse_yield(1)
         held = list(items)
@@ -176,7 +188,13 @@ class Inbox:
                         self._dead_letter(item)
                         held.remove(item)
                 with self._refusing_copies(fresh):
-                    yield list(fresh.values())
+                    yield (pending := _WatchedList(fresh.values()))
+                if 0 < pending.reached < len(pending):
+                    raise UnsettledItem(
+                        f"the loop over once_many() ended after {pending.reached} of its "
+                        f"{len(pending)} items, so the transaction was rolled back and the items "
+                        "stay queued; finish the loop before leaving the block"
+                    )
         except BaseException:
             for item in held:
                 if not item.settled:

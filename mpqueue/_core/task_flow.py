@@ -4,7 +4,7 @@ Two events let a function reach task_done() although the item has not been proce
 
 - A generator yields the value, or `__next__()` returns it. The caller may request the next value
   before it has processed this one, as explained in `mpqueue._util.yield_check`.
-- An `except KeyboardInterrupt` clause ends the work, and a `finally` clause then calls task_done().
+- An `except` clause catches Ctrl-C or an exit, and a `finally` clause then calls task_done().
 
 Neither event leaves a trace at run time. Each get() therefore records the position of the functions
 on its stack, and task_done() searches their bytecode for a path from those positions to its own.
@@ -25,6 +25,7 @@ from mpqueue.exceptions import UnsettledItem
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _NEXT = ("__next__", "__anext__")
 _EXIT = ("__exit__", "__aexit__")
+_INTERRUPTS = frozenset({"KeyboardInterrupt", "SystemExit", "BaseException"})
 
 
 class Verdict(enum.IntEnum):
@@ -32,9 +33,9 @@ class Verdict(enum.IntEnum):
 
     PLAIN = 0  # The item is finished, and later calls from the same function need no check.
     FINISHED = 1  # The item is finished.
-    INTERRUPTED = 2  # The call can be reached only by catching KeyboardInterrupt.
-    MAY_BE_INTERRUPTED = 3
-    YIELDS = 4
+    INTERRUPTED = 2  # The call can be reached only by catching one of _INTERRUPTS.
+    MAY_BE_INTERRUPTED = 3  # A caught KeyboardInterrupt reaches the same call as finished work.
+    YIELDS = 4  # The function can pass the value on before it reaches the call.
 
 
 _PROBLEMS = {
@@ -53,7 +54,7 @@ _PROBLEMS = {
 
 def _is_relevant(code: CodeType) -> bool:
     flags, name = code.co_flags, code.co_name
-    return bool(flags & _GENERATOR) or name in _NEXT or "KeyboardInterrupt" in code.co_names
+    return bool(flags & _GENERATOR) or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
 
 
 class TaskFlow:
@@ -113,9 +114,13 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     copies = flow.copies(done)
     if done in flow.reachable(yields & flow.reachable(gets, gets | copies), gets):
         return Verdict.YIELDS
-    caught = flow.except_clauses("KeyboardInterrupt") if len(copies) > 1 else set()
+    caught = flow.except_clauses(_INTERRUPTS) if len(copies) > 1 else set()
     interrupted = flow.reachable(caught, gets | copies)
     if done in interrupted:
-        ambiguous = done in flow.reachable({0, *flow.handlers}, caught)
-        return Verdict.MAY_BE_INTERRUPTED if ambiguous else Verdict.INTERRUPTED
+        if done not in flow.reachable({0, *flow.handlers}, caught):
+            return Verdict.INTERRUPTED
+        # Refuse only a clause that is certain to continue. Any call in it may exit instead.
+        calls = {at for at, each in flow.instructions.items() if each.opname.startswith("CALL")}
+        if done in flow.reachable(flow.except_clauses({"KeyboardInterrupt"}), calls | copies):
+            return Verdict.MAY_BE_INTERRUPTED
     return Verdict.FINISHED if code.co_flags & _GENERATOR or interrupted & copies else Verdict.PLAIN

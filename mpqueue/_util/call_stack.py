@@ -79,6 +79,12 @@ def running_loop() -> Any:
     return asyncio._get_running_loop() if asyncio and hasattr(asyncio, "current_task") else None
 
 
+def task_cancellations() -> int:
+    """Return how often the current asyncio task was canceled, or 0 outside a task."""
+    task = (loop := running_loop()) and sys.modules["asyncio"].current_task(loop)
+    return task.cancelling() if task else 0
+
+
 def _awaiting_task(future: Any, timeout: float) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 

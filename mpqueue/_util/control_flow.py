@@ -67,8 +67,8 @@ class ControlFlow:
                 break
         return False
 
-    def except_clauses(self, name: str) -> set[int]:
-        """Return an offset at the start of each `except` clause that lists the exception `name`."""
+    def except_clauses(self, names: Container[str]) -> set[int]:
+        """Return an offset at the start of each `except` clause that lists one of `names`."""
         found, listed, tested = set(), False, False
         for each in self.instructions.values():
             if each.opname == "CHECK_EXC_MATCH":
@@ -77,7 +77,7 @@ class ControlFlow:
                 found.add(each.offset)
                 tested = False
             if each.opname.startswith(("LOAD_", "BUILD_TUPLE", "EXTENDED_ARG")):
-                listed = listed or each.argval == name
+                listed = listed or (isinstance(each.argval, str) and each.argval in names)
             else:
                 listed = False
         return found

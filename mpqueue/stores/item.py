@@ -15,6 +15,7 @@ from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import is_shutdown
+from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
@@ -59,6 +60,7 @@ class StoreItem(Generic[T]):
         self._delivery = delivery
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
+        self._cancellations = 0  # How often the task was canceled before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._value: tuple[T] | None = None
         self.seq = seq
@@ -205,6 +207,7 @@ class StoreItem(Generic[T]):
         with self._consumer._lock:
             self._consumer._require(self)
         self._start()
+        self._cancellations = task_cancellations()
         try:
             refuse_yield()
         except UnsettledItem:
@@ -216,7 +219,10 @@ class StoreItem(Generic[T]):
         if self._settled:
             return
         if kind is None and not self._rejected:
-            self.ack()
+            if task_cancellations() > self._cancellations and is_shutdown(None):
+                self._unreserve()  # The block caught the cancellation of a shutdown.
+            else:
+                self.ack()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
             # without writing to the store.

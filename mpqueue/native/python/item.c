@@ -193,6 +193,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->thread = UNLIKELY(item->ext_length) ? PyThread_get_thread_ident() : 0;
     self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = self->started = 0;
+    self->cancellations = 0;
     item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -315,6 +316,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     self->started = 1;
+    self->cancellations = task_cancellations(self->role->state);
     if (UNLIKELY(self->ext))
         self->thread = PyThread_get_thread_ident();
     if (LIKELY(item_in_flight(self))) {
@@ -359,6 +361,10 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
      * still running in another thread. The item must not be acked. */
     if (UNLIKELY(self->rejected)) {
         (void)item_abandon(self, MPQ_CAUSE_ITEM);
+        self->settled = 1;
+    } else if (task_cancellations(self->role->state) > self->cancellations && is_shutdown(NULL)) {
+        /* The block caught the cancellation of a shutdown, so its work may be unfinished. */
+        (void)item_abandon(self, MPQ_CAUSE_NONE);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
         return NULL;

@@ -165,6 +165,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
+    int cancellations; /* task_cancellations() when the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
@@ -613,6 +614,8 @@ PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);
  * `error` may be any object. The Python error indicator must be clear. */
 bool is_shutdown(PyObject *error);
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
+/* Returns how often the current asyncio task was canceled, or 0 outside a task. Never raises. */
+int task_cancellations(struct state *state);
 /* Releases the items in flight whose delivery must not count. Call it just before closing. */
 void items_refund(struct handle *handle);
 

@@ -94,6 +94,21 @@ bool is_shutdown(PyObject *error)
     return !PyErr_GivenExceptionMatches(error, PyExc_Exception) && asyncio_is_stopping();
 }
 
+int task_cancellations(struct state *state)
+{
+    if (!may_run_loop(state))
+        return 0;
+    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
+    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
+    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
+    const long result = count ? PyLong_AsLong(count) : 0;
+    PyErr_Clear(); /* A callback of the event loop has no task. */
+    Py_XDECREF(count);
+    Py_XDECREF(task);
+    Py_XDECREF(asyncio);
+    return (int)result;
+}
+
 PyObject *module_is_shutdown(PyObject *Py_UNUSED(module), PyObject *error)
 {
     return PyBool_FromLong(is_shutdown(error));

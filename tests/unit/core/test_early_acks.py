@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -81,3 +82,43 @@ def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path) -
             q.put(item.body, headers={**item.headers, "stage": "ship"})
         q.put(item.body, headers=item.headers)  # This is how a duplicate from a relay arrives.
         assert len(q) == 2
+
+
+def test_an_inbox_does_not_ack_items_that_its_loop_never_reached(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    q = open_queue()
+    q.put_many([b"a", b"b", b"c"])
+    with closing(sqlite3.connect(tmp_path / "db")) as db, q.consumer() as c:
+        db.execute("PRAGMA journal_mode=WAL")
+        inbox = Inbox(db, c)
+        with (
+            pytest.raises(mpqueue.UnsettledItem, match="after 2 of its 3 items"),
+            inbox.once_many(c.reserve_many(3)) as fresh,
+        ):
+            for item in fresh:
+                if item.body == b"b":
+                    break
+        with inbox.once_many(c.reserve_many(3)) as fresh:
+            assert [item.body for item in fresh] == [b"a", b"b", b"c"]
+    assert (len(q), inbox.fresh) == (0, 3)
+
+
+def test_a_block_that_catches_the_cancellation_of_a_shutdown_does_not_ack(q: Any) -> None:
+    async def job(consumer: Any, started: asyncio.Event) -> None:
+        with consumer.reserve(), suppress(asyncio.CancelledError):
+            started.set()
+            await asyncio.Event().wait()
+        with consumer.reserve() as again:  # A block that begins after the cancellation acks.
+            seen.append((again.body, again.attempts))
+
+    async def main(consumer: Any) -> asyncio.Task[None]:
+        task = asyncio.create_task(job(consumer, started := asyncio.Event()))
+        await started.wait()
+        return task
+
+    seen: list[tuple[bytes, int]] = []
+    q.put_many([b"a", b"b"])
+    with q.consumer() as consumer:
+        asyncio.run(main(consumer)).result()
+    assert (seen, len(q)) == ([(b"a", 1)], 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -232,6 +233,34 @@ def test_a_caught_keyboard_interrupt_prevents_the_ack(q: Any, helper: bool) -> N
         finally:
             finish(q) if helper else q.task_done()
     assert left(q) == (1, 0) and q.join(0)
+
+
+def test_a_clause_that_catches_any_exit_and_leaves_prevents_the_ack(q: Any) -> None:
+    while True:
+        job = q.get_nowait()
+        try:
+            work(job)
+        except BaseException:
+            break
+        finally:
+            q.task_done()
+    assert left(q) == (1, 0)
+
+
+def test_a_clause_that_exits_after_a_keyboard_interrupt_is_allowed(q: Any) -> None:
+    def loop() -> None:
+        while True:
+            job = q.get_nowait()
+            try:
+                work(job)
+            except KeyboardInterrupt:
+                sys.exit(130)
+            finally:
+                q.task_done()
+
+    with pytest.raises(SystemExit):
+        loop()
+    assert left(q) == (1, 0)
 
 
 def test_a_keyboard_interrupt_that_cannot_be_detected_is_refused(q: Any) -> None:
