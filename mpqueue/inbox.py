@@ -30,7 +30,7 @@ from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.yield_check import refuse_yield
-from mpqueue.exceptions import Closed, Poisoned, StaleItem, UnsettledItem
+from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
 from mpqueue.pipeline import _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
@@ -196,11 +196,11 @@ class Inbox:
                         "stay queued; finish the loop before leaving the block"
                     )
         except BaseException:
-            for item in held:
-                if not item.settled:
-                    with contextlib.suppress(StaleItem, Closed):
-                        item.nack()
-            raise
+            # Settle the items as an ExitStack does, so that one bad item is told from the others.
+            with contextlib.ExitStack() as stack:
+                for item in held:
+                    stack.push(item)
+                raise
         self.fresh += sum(not item._rejected for item in fresh.values())
         self.repeats += len(held) - len(fresh)
         settled = [item.seq for item in held if item.settled]

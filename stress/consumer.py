@@ -25,6 +25,7 @@ from scenario import LONG_SECONDS, Scenario
 ROLE_WAIT = 600.0
 ITEM_WAIT = 0.2
 RETRY_SECONDS = 0.1  # This also exceeds the backoff of every scenario.
+EXPIRY_SECONDS = 0.25  # This exceeds a shortened lease plus the delay that can follow its expiry.
 _expiring: list[Any] = []  # dropping these items would nack them before their leases expire
 
 
@@ -103,7 +104,9 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
             choices.choice(ways)()
         except (mpqueue.Full, mpqueue.NoSpace, mpqueue.LockTimeout):
             item.nack(delay)
-    return RETRY_SECONDS if scenario.uses("backoff", "retries", "leases") else 0.0
+    if scenario.uses("leases"):
+        return EXPIRY_SECONDS
+    return RETRY_SECONDS if scenario.uses("backoff", "retries") else 0.0
 
 
 def _settle(

@@ -70,7 +70,9 @@ _instances: WeakSet[Tasks] = WeakSet()
 @atexit.register
 def warn_at_exit() -> None:
     """Report the unacked items of handles that were never closed."""
+    uncaught = getattr(sys, "last_value", None)
     for tasks in list(_instances):
+        tasks.ended_by_ctrl_c = isinstance(uncaught, KeyboardInterrupt)
         tasks.warn_unacked()
 
 
@@ -192,13 +194,17 @@ class Tasks(FastTasks):
         # None, or the value of `delivered + finished` and the time when the current stall began.
         self._stall: tuple[int, float] | None = None
         self._warned = False
+        self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
         _instances.add(self)
 
     def __del__(self) -> None:
         # Close the consumer before its items are deallocated. Otherwise each item would be nacked
         # and reported as dropped.
         try:
-            if not self.consumer.closed:
+            if self.ended_by_ctrl_c:
+                with suppress(KeyboardInterrupt), self.consumer:  # This counts no attempt.
+                    raise KeyboardInterrupt
+            elif not self.consumer.closed:
                 self.consumer.close()
         except ReferenceError:  # The StoreQueue was collected first.
             self.consumer.closed = True

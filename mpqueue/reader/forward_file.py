@@ -34,7 +34,8 @@ class State(NamedTuple):
         name: The name of the queue in the sink.
         epoch: The epoch of the last confirmed record.
         seq: The sequence number of the last confirmed record, or 0 if there is none.
-        since: An earlier version removed the records up to this sequence number from the ledger.
+        since: The highest sequence number whose record an earlier version of mpqueue removed from
+            the ledger, or 0.
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
@@ -46,8 +47,9 @@ class State(NamedTuple):
         unreported: The part of `lost` that no forwarder has reported on exit yet.
         origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
             restored backup.
-        running: The epoch in which the ledger may have unsynced changes, 0 if it has none, or -1 if
-            the journal lacks some changes.
+        running: Whether the ledger on disk is complete. It is 0 if every change has been synced,
+            and -1 if some changes were never written. Any other value is the epoch in which changes
+            were written but not synced.
         size: The length of the journal in bytes.
     """
 

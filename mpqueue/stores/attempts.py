@@ -79,3 +79,12 @@ def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
     failed together are retried at different times.
     """
     return backoff(queue, attempts) * (random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 1)
+
+
+def expiry_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
+    """Return the delay of an item whose lease expired together with others.
+
+    It is 0 at first, and then a random time of at most `lease_timeout`.
+    """
+    limit = min(backoff(queue, attempts), queue.lease_timeout or 0.0)
+    return limit * random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 0.0

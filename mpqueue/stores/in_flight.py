@@ -27,6 +27,7 @@ from mpqueue.stores.ready import OTHERS_PER_FAILURE, ReadyItems
 
 T = TypeVar("T", default=bytes)
 
+_TOGETHER_S = 0.05  # Far more than the time between two reserves of a batch.
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 # Waiting threads recheck the queue at this interval, because a finalizer or signal handler cannot
 # always take the lock to wake them.
@@ -49,6 +50,7 @@ class InFlight(Generic[T]):
         # attributed to that item.
         self._alone = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
+        self._shared_expiry = 0.0  # Leases up to this time expire together with another one.
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
         # The seq and delivery of each item that the application left unsettled.
@@ -93,11 +95,30 @@ class InFlight(Generic[T]):
             due, seq = heapq.heappop(self._leases)
             delivery = self._in_flight.get(seq)
             if delivery is not None and delivery.due == due and not delivery.committing:
-                self._record_failure(seq, "the lease expired")
-                self._fail(seq)
-                self._rank_retry(seq)
-                self._return(seq)
-                self.queue._counters["expired_leases"] += 1
+                self._expire(seq, delivery)
+
+    def _expire(self, seq: int, delivery: Delivery) -> None:
+        """End a delivery whose lease has expired. The caller holds the lock.
+
+        If several leases expire together, one slow item may have kept the others waiting, so the
+        expiry is not attributed to any of them.
+        """
+        while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
+            due, other = self._leases[0]
+            if other != seq and other in self._in_flight and self._in_flight[other].due == due:
+                if due - delivery.due <= _TOGETHER_S:
+                    self._shared_expiry = due
+                break
+            heapq.heappop(self._leases)
+        shared = delivery.due <= self._shared_expiry
+        self._record_failure(seq, "the lease expired")
+        self._fail(seq, cause_known=not shared)
+        if shared and (delay := attempts.expiry_backoff(self.queue, delivery.attempts)):
+            self._postpone(seq, delay)
+        else:
+            self._rank_retry(seq)
+            self._return(seq)
+        self.queue._counters["expired_leases"] += 1
 
     def _has(self, item: StoreItem[T]) -> bool:
         return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery

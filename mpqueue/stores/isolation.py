@@ -9,8 +9,8 @@ queue's state lock.
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
 I2  The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
     does so alone.
-I3  No item that was in flight during a crash is delivered while a suspect is in flight, however
-    long the suspect takes.
+I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
+    before they join a suspect, because they are likely to cause another crash.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from collections.abc import Collection
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
 _DOUBLINGS_MAX = 8
+_EXCLUSION_FACTOR = 6
 
 
 def _time_limit(extra: int) -> float:
@@ -38,6 +39,7 @@ class Isolation:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
+        self._exclusion_end = 0.0  # When the other items of its crash stop waiting for it.
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.
@@ -64,8 +66,9 @@ class Isolation:
         return self._suspect == seq
 
     def has_other_suspect(self, seq: int) -> bool:
-        """Return whether a suspect other than `seq` is in flight."""
-        return self._suspect != seq and self._suspect in self._in_flight
+        """Return whether the item `seq` must wait for another suspect that is in flight."""
+        other = self._suspect != seq and self._suspect in self._in_flight
+        return other and time.monotonic() < self._exclusion_end
 
     def admit(self, seq: int, extra: int) -> float | None:
         """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
@@ -96,4 +99,5 @@ class Isolation:
                 self._suspect, self._wait_end = 0, 0.0
                 return _time_limit(extra)
         self._suspect, self._extra, self.until = seq, extra, now + _time_limit(extra)
+        self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)
         return None

@@ -15,6 +15,7 @@ from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import is_shutdown
+from mpqueue._util import blame
 from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
@@ -235,7 +236,14 @@ class StoreItem(Generic[T]):
         elif is_shutdown(error):
             self._unreserve()
         elif self._consumer._holds(self):
-            self.nack(reason=f"{kind.__name__}: {error}")
+            reason = f"{kind.__name__}: {error}"
+            if blame.is_shared(error, depth=1):
+                with self._consumer._lock:
+                    self._consumer._record_failure(self.seq, reason)
+                self._consumer._abandon(self)
+                self._settled = True
+            else:
+                self.nack(reason=reason)
 
     def __del__(self) -> None:
         if getattr(self, "_settled", True):

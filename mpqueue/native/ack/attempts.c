@@ -3,8 +3,8 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if no other item can have caused it to fail: the item was nacked,
- * its lease expired, or nothing else was in flight. If the consumer dies with several items in
+ * An attempt is confirmed if no other item can have caused it to fail: the item was nacked, only
+ * its own lease expired, or nothing else was in flight. If the consumer dies with several items in
  * flight, their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the

@@ -34,6 +34,13 @@ static inline uint64_t mpq_heap_min(const struct mpq_heap *heap)
     return heap->count != 0 ? heap->nodes[1].key : UINT64_MAX;
 }
 
+/* Returns the second lowest key, or UINT64_MAX if the heap has fewer than two entries. */
+static inline uint64_t mpq_heap_second(const struct mpq_heap *heap)
+{
+    const uint64_t left = heap->count >= 2 ? heap->nodes[2].key : UINT64_MAX;
+    return heap->count >= 3 && heap->nodes[3].key < left ? heap->nodes[3].key : left;
+}
+
 /* Returns the entry with the lowest key. The heap must not be empty. */
 static inline struct mpq_entry *mpq_heap_top(const struct mpq_heap *heap)
 {

@@ -33,8 +33,9 @@
 struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* when other items stop waiting for a suspect */
+    uint64_t exclusion_end_ns; /* when the other items of its crash stop waiting for a suspect */
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
-    uint16_t attempts; /* that suspect's attempts before that delivery */
+    uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
     bool blocking; /* The last reserve delivered nothing because of a suspect. */
 };
@@ -70,6 +71,7 @@ struct mpq_consumer {
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq or original seq */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
+    uint64_t shared_expiry; /* Leases up to this deadline expire together with another one. */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* Every deadline in `delays` is later than this time. */
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */

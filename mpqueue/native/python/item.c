@@ -350,7 +350,9 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
          * or timeout of the item can cause them. */
         if (failed)
             item_record_failure(self, kind, value);
-        if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
+        if (failed && value && is_shared_failure(value))
+            (void)item_abandon(self, MPQ_CAUSE_UNKNOWN);
+        else if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             PyErr_Clear(); /* propagate the block's exception instead */

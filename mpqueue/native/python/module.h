@@ -614,6 +614,8 @@ PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);
  * `error` may be any object. The Python error indicator must be clear. */
 bool is_shutdown(PyObject *error);
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
+/* Returns true if `error` may be ending the `with` blocks of several items. Never raises. */
+bool is_shared_failure(PyObject *error);
 /* Returns how often the current asyncio task was canceled, or 0 outside a task. Never raises. */
 int task_cancellations(struct state *state);
 /* Releases the items in flight whose delivery must not count. Call it just before closing. */

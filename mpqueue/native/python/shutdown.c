@@ -94,6 +94,17 @@ bool is_shutdown(PyObject *error)
     return !PyErr_GivenExceptionMatches(error, PyExc_Exception) && asyncio_is_stopping();
 }
 
+bool is_shared_failure(PyObject *error)
+{
+    PyObject *module = PyImport_ImportModule("mpqueue._util.blame");
+    PyObject *result = module ? PyObject_CallMethod(module, "is_shared", "(O)", error) : NULL;
+    const bool shared = result == Py_True;
+    PyErr_Clear();
+    Py_XDECREF(result);
+    Py_XDECREF(module);
+    return shared;
+}
+
 int task_cancellations(struct state *state)
 {
     if (!may_run_loop(state))

@@ -1,16 +1,18 @@
-/* isolation.c - Retry an item alone before dead-lettering it for a consumer crash.
+/* isolation.c - Retry an item alone before dead-lettering it for a shared failure.
  *
- * If the consumer dies with several items in flight, any one of them may be the cause. A suspect is
- * an item that has reached max_attempts, but whose last attempt is unconfirmed because other items
- * were in flight (see ack/attempts.c). A suspect is delivered again with no other item in flight,
- * and becomes a dead letter only if it fails while it is still alone.
+ * If the consumer dies with several items in flight, any one of them may be the cause. The same is
+ * true if a batch fails or several leases expire together. A suspect is an item that has reached
+ * max_attempts, but whose last attempt is unconfirmed because other items were in flight (see
+ * ack/attempts.c). A suspect is delivered again with no other item in flight, and becomes a dead
+ * letter only if it fails while it is still alone.
  *
  * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
  *     that needs a second item causes a stall. The exception is an ordered consumer, for which no
  *     item may overtake another.
  * I2. The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
  *     does so alone.
- * I3. No item that was in flight during a crash joins a suspect, however long the suspect takes. */
+ * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
+ *     before they join a suspect, because they are likely to cause another crash. */
 #include "retry/isolation.h"
 
 #include "ack/attempts.h"
@@ -19,6 +21,7 @@
 #define ISOLATION_NS (10000 * MPQ_MS)
 /* Limits the time to about 43 minutes, even if max_attempts is far below an item's attempts. */
 #define DOUBLINGS_MAX 8u
+#define EXCLUSION_FACTOR 6u
 #define POSTPONE_NS (250 * MPQ_MS)
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
@@ -26,6 +29,11 @@ static bool suspect_in_flight(struct mpq_consumer *consumer)
     const uint64_t seq = consumer->isolation.seq;
     const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     return seq != 0 && entry->seq == seq && entry->state == MPQ_ENTRY_IN_FLIGHT;
+}
+
+static bool suspect_excludes(struct mpq_consumer *consumer)
+{
+    return suspect_in_flight(consumer) && mpq_now(consumer) < consumer->isolation.exclusion_end_ns;
 }
 
 bool mpq_isolation_blocks(struct mpq_consumer *consumer)
@@ -40,7 +48,7 @@ bool mpq_isolation_blocks(struct mpq_consumer *consumer)
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return MPQ_UNLIKELY(item->attempts != 0) && !item->confirmed && suspect_in_flight(consumer);
+    return MPQ_UNLIKELY(item->attempts != 0) && !item->confirmed && suspect_excludes(consumer);
 }
 
 static uint64_t time_limit(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -71,7 +79,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_isolation *isolation = &consumer->isolation;
-    if (suspect_in_flight(consumer))
+    if (suspect_excludes(consumer))
         return postpone(consumer, entry, POSTPONE_NS, error);
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
@@ -94,5 +102,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
     isolation->until_ns = deadline(consumer, time_limit(consumer, entry));
+    isolation->exclusion_end_ns =
+        deadline(consumer, EXCLUSION_FACTOR * time_limit(consumer, entry));
     return MPQ_OK;
 }

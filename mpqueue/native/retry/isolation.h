@@ -1,4 +1,4 @@
-/* isolation.h - Retry an item alone after a consumer crash. The caller holds consumer->mutex. */
+/* isolation.h - Retry an item alone after a shared failure. The caller holds consumer->mutex. */
 #ifndef MPQ_RETRY_ISOLATION_H
 #define MPQ_RETRY_ISOLATION_H
 

@@ -2,7 +2,9 @@
  *
  * I1. Only in-flight items that the application has received have a lease.
  * I2. A delivery is stale as soon as its lease expires, even before the item is made ready
- *     again. */
+ *     again.
+ * I3. If several leases expire together, one slow item may have kept the others waiting. The expiry
+ *     is then not attributed to any of them (see isolation.c and nack.c). */
 #include "retry/lease.h"
 
 #include "shm/handle.h"
@@ -13,6 +15,8 @@
 #include "ack/inflight.h"
 #include "ack/timer.h"
 #include "retry/nack.h"
+
+#define TOGETHER_NS (50 * MPQ_MS) /* far more than the time between two reserves of a batch */
 
 static void set_lease(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
 {
@@ -37,10 +41,18 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
     while (mpq_heap_min(&consumer->leases) <= now) {
         struct mpq_entry *entry = mpq_heap_top(&consumer->leases);
         mpq_failure_add(consumer, entry->seq, reason, sizeof reason - 1);
-        const mpq_status status = mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
+        const uint64_t deadline = mpq_heap_min(&consumer->leases);
+        if (mpq_heap_second(&consumer->leases) - deadline <= TOGETHER_NS)
+            consumer->shared_expiry = mpq_heap_second(&consumer->leases);
+        const mpq_status status =
+            deadline <= consumer->shared_expiry
+                ? mpq_entry_release(consumer, entry, MPQ_CAUSE_UNKNOWN,
+                                    mpq_expiry_backoff(consumer->queue, entry->attempts), error)
+                : mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
         if (status != MPQ_OK)
             return status;
-        const uint64_t key = mpq_fairness_retry(consumer, entry);
+        const uint64_t key =
+            entry->state == MPQ_ENTRY_READY ? mpq_fairness_retry(consumer, entry) : 0;
         if (key != 0)
             mpq_heap_set(&consumer->ready, entry, key);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);

@@ -36,6 +36,13 @@ static uint64_t separate_backoff(struct mpq_queue *queue, uint32_t attempts)
                        attempts >= SEPARATE_ATTEMPTS ? MPQ_MILLION / 2 : 0);
 }
 
+uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts)
+{
+    const uint64_t limit =
+        mpq_min64(mpq_backoff(queue, attempts), mpq_load(queue->control->lease_timeout_ns));
+    return attempts >= SEPARATE_ATTEMPTS ? with_jitter(queue, limit, MPQ_MILLION / 2) : 0;
+}
+
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
 {

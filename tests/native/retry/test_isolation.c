@@ -54,7 +54,7 @@ static void a_suspect_withholds_other_items_for_a_limited_time(void)
     ack(take(2));
     ack(take(3));
     monotonic += LIMIT;
-    CHECK_EMPTY(); /* Two suspects are never in flight together. */
+    CHECK_EMPTY(); /* The second suspect still waits for the first. */
     ack(slow);
     monotonic += SECOND;
     ack(take(1));
@@ -147,7 +147,7 @@ static void a_suspect_that_fails_next_to_a_long_job_is_delayed(void)
     end();
 }
 
-static void an_item_from_the_same_crash_never_joins_a_suspect(void)
+static void an_item_from_the_same_crash_does_not_join_a_suspect(void)
 {
     start(4, 2);
     for (uint32_t id = 0; id < 3; id++)
@@ -180,6 +180,77 @@ static void closing_the_consumer_does_not_show_which_item_failed(void)
     end();
 }
 
+static void set_lease_timeout(uint64_t ns)
+{
+    const struct mpq_options options = {.lease_timeout_ns = ns};
+    struct mpq_call call = FOREVER;
+    CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &call, &error), MPQ_OK,
+                 error);
+}
+
+static void a_hung_suspect_blocks_other_suspects_for_a_limited_time(void)
+{
+    prepare(2);
+    (void)take(0);
+    monotonic += LIMIT;
+    ack(take(2));
+    ack(take(3));
+    monotonic += 5 * LIMIT;
+    CHECK_EMPTY(); /* The second suspect now waits for the items in flight. */
+    monotonic += LIMIT;
+    ack(take(1));
+    end();
+}
+
+static void leases_that_expire_together_do_not_show_which_item_failed(void)
+{
+    start(4, 1);
+    set_lease_timeout(SECOND);
+    for (uint32_t id = 0; id < 3; id++) {
+        PUT(id, 8, 0);
+        (void)take(id);
+    }
+    monotonic += 2 * SECOND;
+    ack(take(0));
+    (void)take(1);
+    monotonic += 2 * SECOND;
+    ack(take(2));
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
+static void a_lease_that_expires_alone_needs_no_isolation(void)
+{
+    start(4, 1);
+    set_lease_timeout(2 * SECOND);
+    for (uint32_t id = 0; id < 2; id++) {
+        PUT(id, 8, 0);
+        (void)take(id);
+        monotonic += SECOND + SECOND / 4;
+    }
+    CHECK_EMPTY();
+    CHECK_EQ(stats().dead_items, 1);
+    end();
+}
+
+static void items_whose_leases_keep_expiring_together_are_separated(void)
+{
+    start(4, 0);
+    set_backoff(SECOND);
+    set_lease_timeout(SECOND);
+    PUT(0, 8, 0);
+    PUT(1, 8, 0);
+    for (uint32_t attempt = 1; attempt <= 3; attempt++) {
+        (void)take(0);
+        (void)take(1);
+        monotonic += 2 * SECOND;
+    }
+    CHECK_EMPTY();
+    CHECK_EQ(stats().delayed_items, 2);
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
@@ -188,7 +259,11 @@ int main(void)
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
     RUN(a_slow_suspect_gets_more_time_until_it_fails_alone);
     RUN(a_suspect_that_fails_next_to_a_long_job_is_delayed);
-    RUN(an_item_from_the_same_crash_never_joins_a_suspect);
+    RUN(an_item_from_the_same_crash_does_not_join_a_suspect);
     RUN(closing_the_consumer_does_not_show_which_item_failed);
+    RUN(a_hung_suspect_blocks_other_suspects_for_a_limited_time);
+    RUN(leases_that_expire_together_do_not_show_which_item_failed);
+    RUN(a_lease_that_expires_alone_needs_no_isolation);
+    RUN(items_whose_leases_keep_expiring_together_are_separated);
     return 0;
 }

@@ -131,3 +131,13 @@ def test_program_that_exits_in_the_middle_of_a_batch(
     with q.consumer() as c:
         assert [item.attempts for item in c.drain(ack="on_read")] == [1] * (90 - len(dead))
     assert [letter.body for letter in q.dead] == dead
+
+
+def test_ctrl_c_costs_no_attempt_if_the_handle_is_never_closed(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job")
+        script = "import mpqueue, sys; q = mpqueue.Queue(sys.argv[1]); q.get(); "
+        script += "raise KeyboardInterrupt"
+        subprocess.run([sys.executable, "-P", "-c", script, spool], capture_output=True)
+        with q.consumer() as c, c.reserve() as item:
+            assert (item.attempts, q.stats().items_delivered) == (1, 2)

@@ -106,9 +106,12 @@ def test_isolation_has_a_time_limit(clock: Clock) -> None:
         assert (consumer.reserve(0.001), consumer.wait(0)) == (None, False)
         clock.ahead += isolation.LIMIT_S
         assert consumer.take(0).body == b"2"
-        assert consumer.reserve(0) is None  # Two suspects are never in flight together.
+        assert consumer.reserve(0) is None  # The second suspect still waits for the first.
+        clock.ahead += 5 * isolation.LIMIT_S
+        assert consumer.reserve(0) is None  # It now waits only for the items in flight.
+        clock.ahead += isolation.LIMIT_S
+        assert consumer.take(0).body == b"1"
         slow.ack()
-        assert consumer.take(30).body == b"1"
 
 
 def test_a_slow_suspect_gets_more_time_until_it_fails_alone(clock: Clock) -> None:

@@ -1,0 +1,33 @@
+"""Decide whether the exception that ends a `with item:` block may have come from another item.
+
+Such a failure counts as an attempt, but the item is retried in isolation before it can become a
+dead letter.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from mpqueue._util.call_stack import running_loop
+
+_EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
+
+
+def is_shared(error: object, depth: int = 0) -> bool:
+    """Return whether `error` may be ending the blocks of several items.
+
+    Args:
+        error: The exception that is ending the block.
+        depth: The number of frames between the caller and the code that exits the block.
+    """
+    if sys._getframe(1 + depth).f_code.co_qualname in _EXIT_STACKS:
+        return True
+    if error is None or isinstance(error, Exception | SystemExit):
+        return False
+    if (loop := running_loop()) is None:  # Another library, such as Trio, has canceled the work.
+        return True
+    # A timeout cancels one task, but a task group cancels all of its tasks when one of them fails.
+    asyncio: Any = sys.modules["asyncio"]
+    this = asyncio.current_task(loop)
+    return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)
