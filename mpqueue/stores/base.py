@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 
 from mpqueue.exceptions import NotAQueue
@@ -70,20 +70,27 @@ class Store(Protocol):
         """Release the store's resources. This method must be idempotent."""
 
 
-def prepare_directory(path: str, marker: str, leftovers: str) -> None:
+def prepare_directory(
+    path: str, marker: str, leftovers: str, why_foreign: Callable[[], str | None]
+) -> None:
     """Create a private directory, or check that an existing one is empty or contains a store.
 
     Args:
         path: The directory.
         marker: The name of a file that every complete store has.
         leftovers: A regular expression for the file names of an interrupted creation.
+        why_foreign: Returns the reason why the existing database is not a store, or None if it is
+            one. It must not write to the directory.
 
     Raises:
-        NotAQueue: The directory contains other files and no store.
+        NotAQueue: The directory contains other files or another database. Nothing was changed.
     """
     os.makedirs(path, mode=0o700, exist_ok=True)
     names = os.listdir(path)
-    foreign = [name for name in names if not re.fullmatch(rf"\..*|lost\+found|{leftovers}", name)]
+    if marker in names and (reason := why_foreign()):
+        raise NotAQueue(f"{path}: {reason}; nothing was changed. Use a new or empty directory")
+    allowed = rf"\..*|lost\+found|mpqueue-headroom|{leftovers}"
+    foreign = [name for name in names if not re.fullmatch(allowed, name)]
     if foreign and marker not in names:
         raise NotAQueue(
             f"{path}: cannot create a store in a directory that contains other files "

@@ -59,6 +59,11 @@ class Entry(NamedTuple):
     body: bytes
 
 
+def is_meta(value: bytes | None) -> bool:
+    """Return whether `value` can be the value of META in this or a newer format."""
+    return value is not None and len(value) >= _META.size and 0 < _META.unpack_from(value)[0] < 256
+
+
 def key_of(prefix: bytes, seq: int) -> bytes:
     """Return the store key for a sequence number under a key prefix."""
     return prefix + seq.to_bytes(8, "big")

@@ -3,6 +3,8 @@
 A database needs space even to delete a key. The store therefore preallocates a headroom file, and
 shrinks it whenever a commit that adds no items fails for lack of space. A put must first restore
 the file's full size.
+
+In a store that is a directory, the file also shows that the database belongs to mpqueue.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class Headroom:
 
     Args:
         store: The store's file or directory, whose owner and mode the headroom file gets.
-        path: The file, which the first put creates.
+        path: The file, which the first put creates if necessary.
         size: The minimum size in bytes. The file is larger after a large put.
         to_open: The free bytes that the database needs to open.
     """
@@ -36,6 +38,15 @@ class Headroom:
     def __init__(self, store: str, path: str, size: int, to_open: int = _STEP) -> None:
         self._path, self._base, self._to_open = path, size, to_open
         self._store, self._size = store, 0
+
+    def exists(self) -> bool:
+        """Return whether the file exists."""
+        return os.path.lexists(self._path)
+
+    def create(self) -> None:
+        """Create an empty file if there is none and that is possible. The store must be locked."""
+        if not self.exists():
+            self._resize(0)
 
     def free_bytes(self) -> int:
         """Return the free space on the disk, or a very large number if it is unknown."""

@@ -17,7 +17,7 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue.exceptions import NoSpace
 from mpqueue.stores.base import Op, errno_of, prepare_directory
-from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
@@ -43,7 +43,7 @@ class LmdbStore:
 
     Raises:
         ImportError: The ``lmdb`` extra is not installed.
-        NotAQueue: The directory contains other files and no database.
+        NotAQueue: The directory contains other files or another database. Nothing was changed.
         QueueInUse: The store is already open.
         lmdb.Error: LMDB cannot open the environment.
     """
@@ -51,16 +51,27 @@ class LmdbStore:
     def __init__(self, path: str | os.PathLike[str], *, map_size: int = 1 << 34) -> None:
         self._lmdb: Any = library("lmdb", "lmdb", "LmdbStore")
         self.path = os.path.abspath(path)
-        prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb")
         self._size = map_size
         open_env = partial(self._lmdb.open, self.path, map_size=4 * map_size + _SPARE, mode=0o600)
-        self._headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
-        self._database = Database(
-            self.path,
-            os.path.join(self.path, "in-use"),
-            lambda handles: handles.append(open_env()),
-            self._headroom,
-        )
+        headroom = Headroom(self.path, os.path.join(self.path, "mpqueue-headroom"), _HEADROOM)
+        self._headroom = headroom
+        prepare_directory(self.path, "data.mdb", r"in-use|lock\.mdb", self._why_foreign)
+
+        def connect(handles: list[Any]) -> None:
+            headroom.create()
+            handles.append(open_env())
+
+        self._database = Database(self.path, os.path.join(self.path, "in-use"), connect, headroom)
+
+    def _why_foreign(self) -> str | None:
+        if self._headroom.exists() or not os.path.getsize(os.path.join(self.path, "data.mdb")):
+            return None
+        # With locking, even a read-only environment writes to lock.mdb.
+        with self._lmdb.open(self.path, readonly=True, lock=False) as env, env.begin() as reader:
+            # The names of sub-databases count as entries of the main database.
+            if env.stat()["entries"] and not is_meta(reader.get(META)):
+                return "the database has other data and no queue"
+        return None
 
     @property
     def _env(self) -> Any:

@@ -2,22 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
+import tempfile
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.stores.base import Op, prepare_directory
-from mpqueue.stores.entry import ITEMS
+from mpqueue.stores.entry import ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
 _LEFTOVERS = r"LOCK|LOG(\.old\.\d+)?|IDENTITY|MANIFEST-\d+|\d+\.dbtmp|rocksdict-config\.json"
+_DATA_FILES = r"CURRENT|IDENTITY|MANIFEST-\d+|\d+\.(log|sst|ldb|blob)"
 _WRITE_BUFFER = 4 << 20
 # RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
 # is enough space for a new log, a table file and a manifest.
 _WORKING_SPACE = 4 * _WRITE_BUFFER
+
+
+def _why_no_queue(rocks: Any, path: str) -> str | None:
+    """Return the reason why a database is neither empty nor a queue, or None if it is either."""
+    options = rocks.Options(raw_mode=True)
+    if others := set(rocks.Rdict.list_cf(path, options)) - {"default"}:
+        return f"the database has another application's column family {min(others)!r}"
+    # The database closes on return. Its close() method would try to flush, and fail.
+    database = rocks.Rdict(path, options, access_type=rocks.AccessType.read_only())
+    if next(database.keys(), None) is not None and not is_meta(database.get(META)):
+        return "the database has other data and no queue"
+    return None
 
 
 class RocksdbStore:
@@ -30,35 +47,55 @@ class RocksdbStore:
 
     Raises:
         ImportError: The ``rocksdb`` extra is not installed.
-        NotAQueue: The directory contains other files and no database.
+        NotAQueue: The directory contains other files or another database. Nothing was changed.
         QueueInUse: The store is already open.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._rocks: Any = library("rocksdict", "rocksdb", "RocksdbStore")
         self.path = os.path.realpath(path)  # All symbolic links must lead to the same lock file.
-        prepare_directory(self.path, "CURRENT", _LEFTOVERS)
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
-        self._headroom = Headroom(
+        self._headroom = headroom = Headroom(
             self.path,
             os.path.join(self.path, "mpqueue-headroom"),
             3 * _WORKING_SPACE,
             _WORKING_SPACE,
         )
+        prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
+
+        def connect(handles: list[Any]) -> None:
+            headroom.create()
+            handles.append(rocks.Rdict(directory, options))
+
         self._has_garbage = True  # Keys may have been deleted since the last compaction.
         # RocksDB cannot be reopened after the process daemonizes. Its background threads do not
         # survive a fork, and they would use the old descriptor numbers while the database closes.
         self._database = Database(
-            self.path,
-            f"{self.path}-lock",
-            lambda handles: handles.append(rocks.Rdict(directory, options)),
-            self._headroom,
-            resumable=False,
+            self.path, f"{self.path}-lock", connect, headroom, resumable=False
         )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
+
+    def _why_foreign(self) -> str | None:
+        if self._headroom.exists():
+            return None
+        with contextlib.suppress(FileNotFoundError):
+            config = Path(self.path, "rocksdict-config.json").read_bytes()
+            if re.search(rb'"raw_mode":\s*false', config):
+                return "the database belongs to another application that uses rocksdict"
+        # Even in read-only mode, rocksdict rewrites its configuration file. Open the database
+        # through a directory of symbolic links instead.
+        with tempfile.TemporaryDirectory(prefix="mpqueue-") as links:
+            for name in os.listdir(self.path):
+                if re.fullmatch(_DATA_FILES, name):
+                    os.symlink(os.path.join(self.path, name), os.path.join(links, name))
+            try:
+                return _why_no_queue(self._rocks, links)
+            except Exception as error:  # rocksdict has no exception class of its own.
+                reason = str(error).replace(links, self.path)
+                return f"the database cannot be read as a store ({reason})"
 
     @property
     def _db(self) -> Any:

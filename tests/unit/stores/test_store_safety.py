@@ -169,6 +169,54 @@ def test_sqlite_store_leaves_a_foreign_file_unchanged(tmp_path: Path, content: b
     assert (list(tmp_path.iterdir()), path.read_bytes()) == ([path], before)
 
 
+def create_foreign_database(path: Path, kind: str) -> Any:
+    """Create another application's database, and return the store class for its library."""
+    if kind.startswith("lmdb"):
+        with pytest.importorskip("lmdb").open(str(path), max_dbs=1) as env:
+            table = env.open_db(b"users" if kind == "lmdb-named" else None)
+            with env.begin(table, write=True) as transaction:
+                transaction.put(b"\0", b"not ours")
+        (path / "lock.mdb").unlink()
+        return stores.LmdbStore
+    rocks = pytest.importorskip("rocksdict")
+    options = rocks.Options(raw_mode=kind != "rocksdb-typed")
+    with closing(rocks.Rdict(str(path), options)) as database:
+        if kind == "rocksdb-named":
+            database.create_column_family("users", options)[b"a"] = b"not ours"
+        elif kind == "rocksdb":
+            database[b"a"] = b"not ours"
+    return stores.RocksdbStore
+
+
+@pytest.mark.parametrize(
+    "kind", ["lmdb", "lmdb-named", "rocksdb", "rocksdb-named", "rocksdb-typed"]
+)
+def test_a_foreign_database_directory_is_unchanged(tmp_path: Path, kind: str) -> None:
+    def snapshot() -> dict[Path, object]:
+        return {
+            path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes())
+            for path in tmp_path.rglob("*")
+        }
+
+    store_class = create_foreign_database(tmp_path / "app", kind)
+    before = snapshot()
+    with pytest.raises(NotAQueue, match=r"(other data|another application).*nothing was changed"):
+        store_class(tmp_path / "app")
+    assert snapshot() == before
+
+
+@pytest.mark.parametrize(("name", "library"), [("Lmdb", "lmdb"), ("Rocksdb", "rocksdict")])
+def test_a_store_without_its_headroom_file_opens(tmp_path: Path, name: str, library: str) -> None:
+    pytest.importorskip(library)
+    store_class, path = getattr(stores, f"{name}Store"), tmp_path / "store"
+    store_class(path).close()
+    for count in range(2):
+        (path / "mpqueue-headroom").unlink()
+        with closing(store_class(path)) as store, StoreQueue(store) as q:
+            assert len(q) == count
+            q.put(b"job")
+
+
 def test_sqlite_refuses_puts_after_its_log_is_deleted(tmp_path: Path) -> None:
     with closing(stores.SqliteStore(tmp_path / "jobs.db")) as store:
         (tmp_path / "jobs.db-wal").unlink()
