@@ -106,6 +106,7 @@ def _run_jobs(
                 end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running = record
+        files.start_job()
         try:
             if (result := handler(value)) is not None:
                 caller.finish(result)

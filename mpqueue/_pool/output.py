@@ -76,14 +76,14 @@ class _RecordingOpen:
     stored in a class.
     """
 
-    def __init__(self, opened: Files) -> None:
-        self._open, self._opened = builtins.open, opened
+    def __init__(self, record: Callable[[Any], None]) -> None:
+        self._open, self._record = builtins.open, record
         functools.update_wrapper(self, self._open)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         file = self._open(*args, **kwargs)
         if type(file) is not io.BufferedReader:
-            self._opened.append(weakref.ref(file))
+            self._record(file)
         return file
 
     def __reduce__(self) -> str:
@@ -99,10 +99,48 @@ class OpenFiles:
     def __init__(self, inherited: Files) -> None:
         self._files = inherited + regular_files()
         self._new: Files = []
-        builtins.open = io.open = _RecordingOpen(self._new)
+        self._lost: list[OSError] = []
+        for reference in self._files:
+            self._watch(reference())
+        builtins.open = io.open = _RecordingOpen(self._record)
+
+    def _record(self, file: Any) -> None:
+        self._new.append(weakref.ref(file))
+        self._watch(file)
+
+    def _watch(self, file: Any) -> None:
+        """Detect a failure to write out `file` if it is discarded without being closed.
+
+        Python closes such a file, but ignores any error. Just before that, it calls the raw file's
+        `_dealloc_warn()` to issue a ResourceWarning. Replacing that method needs no reference to
+        the file, so the file is still closed at the same moment.
+        """
+        if (raw := _raw_of(file)) is not None:
+            raw._dealloc_warn = self._before_implicit_close
+
+    def _before_implicit_close(self, file: Any) -> None:
+        raw = _raw_of(file)
+        if raw is None:  # The file has been wrapped in a layer that open() does not create.
+            return
+        if _is_regular(raw):
+            for name in ("write", "close"):
+                setattr(raw, name, functools.partial(self._call, getattr(raw, name), raw.name))
+        type(raw)._dealloc_warn(raw, file)
+
+    def _call(self, method: Callable[..., Any], path: Any, *args: Any) -> Any:
+        try:
+            return method(*args)
+        except OSError as error:
+            message = f"{error.strerror} while writing a file that the handler did not close"
+            self._lost.append(OSError(error.errno, message, path))
+            raise
+
+    def start_job(self) -> None:
+        """Forget the errors of files that were discarded after an earlier job had failed."""
+        self._lost.clear()
 
     def flush(self) -> None:
-        """Flush stdout and the files."""
+        """Flush stdout and the files. Raise OSError if any output of the job was not written."""
         if self._new:
             self._files = [each for each in self._files if _needs_flush(each())]
             while self._new:
@@ -114,6 +152,17 @@ class OpenFiles:
                 file.flush()
             except (AttributeError, ValueError):  # The file was collected, closed or detached.
                 continue
+        if self._lost:
+            raise self._lost[0]
+
+
+def _raw_of(file: Any) -> Any:
+    """Return the FileIO object below a buffered, writable file, or None for any other object."""
+    with contextlib.suppress(ValueError):  # The file was detached.
+        binary = file.buffer if isinstance(file, io.TextIOWrapper) else file
+        if isinstance(binary, _BUFFERED) and type(binary.raw) is io.FileIO:
+            return binary.raw
+    return None
 
 
 def _needs_flush(file: Any) -> bool:

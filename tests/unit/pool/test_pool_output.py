@@ -3,6 +3,7 @@
 import atexit
 import gzip
 import os
+import resource
 import subprocess
 import sys
 import time
@@ -148,3 +149,34 @@ def test_a_class_with_callable_instances_is_not_a_handler(open_queue: OpenQueue)
 
     with pytest.raises(mpqueue.WorkerStartError, match="use an instance"):
         work(open_queue(), Handler)
+
+
+@FORK
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("mode", ["w", "wb", "w+b"])
+def test_a_job_fails_if_a_file_that_it_did_not_close_cannot_be_written(
+    open_queue: OpenQueue, tmp_path: Path, mode: str
+) -> None:
+    path = tmp_path / "out"
+
+    def handle(value: bytes) -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+        descriptors = os.listdir("/proc/self/fd")
+        file = path.open(mode)
+        file.seek(0 if value in b"24" else 1 << 20)
+        file.write(value if "b" in mode else value.decode())
+        if value == b"1":
+            raise LookupError  # The file outlives this job, but its error must not affect the next.
+        if value == b"3":
+            with pytest.raises(OSError, match="too large"):  # The handler deals with the error.
+                file.close()
+        del file
+        assert os.listdir("/proc/self/fd") == descriptors
+        assert path.read_bytes() == (value if value in b"24" else b"")
+
+    q = open_queue()
+    assert work(q, handle, 5).done == 3
+    failures = {letter.body: f"{letter.reason} {letter.last_failure}" for letter in q.dead}
+    assert failures.keys() == {b"0", b"1"}
+    assert "did not close" in failures[b"0"]
