@@ -27,6 +27,7 @@ from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
 from mpqueue._util import log
 from mpqueue._util.plural import count
+from mpqueue.codecs import registry
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _with_identity
 
@@ -412,6 +413,7 @@ class Relay:
             raise ValueError(f"{queue.path}: cannot relay plaintext rows into an encrypted queue")
         self._database = _database.wrap(connection)
         self._queue = queue
+        self._validate = registry.validator(queue.options.codec)
         self._batch = batch
         self._table = _create(self._database, table)
         self._name = table.rpartition(".")[2]
@@ -503,6 +505,16 @@ class Relay:
             return
         stored = json.loads(headers) if headers else {}
         data = body.encode() if isinstance(body, str) else body
+        try:
+            if self._validate is not None:
+                self._validate(data)
+        except MemoryError:  # Running out of memory does not mean that the row is invalid.
+            raise
+        except Exception as error:
+            codec = self._queue.options.codec
+            raise ValueError(
+                f"the body is not valid for the queue's codec {codec!r}: {error}"
+            ) from None
         # This put does not wait for the disk, because _finish() flushes the whole batch.
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1

@@ -244,6 +244,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         options = sizing.for_creation(to_native(self._given))
         if create and not os.path.lexists(os.path.join(where, b"meta")):
             sizing.check(options)
+            if not _is_dead_letter_queue(shown := os.fsdecode(where)):
+                registry.warn_if_key_is_unused(self._given.get("codec") or "", shown)
         super().__init__(
             where,
             create=create,

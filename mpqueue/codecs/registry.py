@@ -6,11 +6,13 @@ R1  The name recorded in a queue is untrusted, so it can select only a codec in 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 from mpqueue._native import Item, Queue
+from mpqueue._util import log
 from mpqueue._util.extras import load_plugin
 from mpqueue.codecs.arrays import Numpy
 from mpqueue.codecs.base import Codec
@@ -125,6 +127,27 @@ def recorded(name: str, path: str) -> Codec[Any]:
             "codec=, or raw=True to read the stored bytes"
         )
     return lookup(name)
+
+
+def validator(name: str) -> Callable[[bytes], object] | None:
+    """Return a function that raises if a plaintext body is not valid for the codec `name`.
+
+    Return None if the codec accepts every body, or is unsafe, unknown or not installed.
+    """
+    name = name.removesuffix(_AES)
+    try:
+        return None if name == "bytes" else recorded(name, "").decode
+    except (OptionsMismatch, ImportError):
+        return None
+
+
+def warn_if_key_is_unused(name: str, path: str) -> None:
+    """Warn if a new queue with the codec `name` is unencrypted although a key file is set."""
+    if "MPQUEUE_KEY_FILE" in os.environ and not name.endswith(_AES):
+        log.warn_caller(
+            f"{path}: the new queue is not encrypted, because MPQUEUE_KEY_FILE applies only to the "
+            "command line; pass codec=codecs.Aes(key_file=...) to encrypt it, or unset the variable"
+        )
 
 
 def verify(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:

@@ -156,6 +156,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         # Record the codec. Do not assume "bytes" for a store that has items but no recorded codec,
         # because an older version may have written those items with any codec.
         if not stored and (found is not None or self.store.seek(ITEMS) is None):
+            registry.warn_if_key_is_unused(name, self.path)
             self.store.commit([(entries.CODEC, name.encode())], False)
 
     @property

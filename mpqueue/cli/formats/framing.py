@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import base64
-import contextlib
 import itertools
 import json
 import os
@@ -18,7 +17,7 @@ from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support import stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.exceptions import OptionsMismatch
+from mpqueue.codecs import registry
 
 FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
@@ -341,12 +340,7 @@ def decodable(batches: Iterator[list[Entry]], codec: str, skip: int = 0) -> Iter
     The first `skip` entries are not checked, and neither are copies from a queue with the same
     codec. Nothing is checked if the codec is unsafe, unknown or not installed.
     """
-    name, decode = codec.removesuffix("+aes"), None
-    if name != "bytes":
-        from mpqueue.codecs.registry import recorded
-
-        with contextlib.suppress(OptionsMismatch, ImportError):
-            decode = recorded(name, "").decode
+    name, decode = codec.removesuffix("+aes"), registry.validator(codec)
     if decode is None:
         yield from batches
         return

@@ -94,3 +94,19 @@ def test_a_refused_row_is_a_failure(sqlite: Backend, open_queue: OpenQueue) -> N
     code, _, text = _relay(open_queue(max_item=1).path, "--sqlite", sqlite.place, "--until-empty")
     assert code == 9
     assert "10 relayed, 0 skipped, 1 refused" in text
+
+
+def test_a_row_that_the_codec_cannot_decode_stays_in_the_table(
+    backend: Backend, open_queue: OpenQueue
+) -> None:
+    q, writer = open_queue(codec="json"), backend.connect()
+    box = Outbox(writer)
+    box.add(b"not JSON")
+    box.add(b"[1]")
+    writer.commit()
+    code, _, text = _relay(q.path, f"--{backend.kind}", backend.place, "--until-empty")
+    assert (code, "1 relayed, 0 skipped, 1 refused" in text) == (9, True)
+    ((reason,),) = writer.execute("SELECT refused FROM mpqueue_outbox").fetchall()
+    assert "not valid for the queue's codec 'json'" in reason
+    with q.consumer() as c:
+        assert [item.value for item in c.drain(ack="on_read")] == [[1]]

@@ -103,6 +103,23 @@ def key_in_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("key_in_environment")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_creating_a_plain_queue_warns_about_the_unused_key(spool: Path) -> None:
+    with contextlib.closing(SqliteStore("db")) as store:
+        for open_plain in (lambda: mpqueue.Queue(spool), lambda: StoreQueue(store)):
+            with pytest.warns(RuntimeWarning, match="not encrypted.*MPQUEUE_KEY_FILE") as caught:
+                open_plain().close()
+            assert [warning.filename for warning in caught] == [__file__]
+            open_plain().close()
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"a")
+        consumer.reserve().dead_letter()
+    mpqueue.Queue("encrypted", codec=aes(1)).close()
+    mpqueue.destroy("encrypted")
+
+
+@pytest.mark.usefixtures("key_in_environment")
+@pytest.mark.filterwarnings("ignore:.*the new queue is not encrypted")
 @pytest.mark.parametrize(
     "line",
     [
