@@ -552,8 +552,8 @@ class Relay:
             interval: Seconds to sleep after a step that made no progress.
             until_empty: Return when no rows are pending.
             stop: Called after each step. A true result ends the loop.
-            stall_timeout: Seconds to wait while no item leaves the full queue, or `math.inf`. The
-                default is 300 seconds, or 10 seconds if no consumer can free space.
+            stall_timeout: Seconds to wait while the consumer makes no more room in the full queue,
+                or `math.inf`. The default is 300 seconds, or 10 if no consumer can free space.
 
         Raises:
             Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.

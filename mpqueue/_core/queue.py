@@ -383,11 +383,13 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Return whether `capacity`, `max_bytes`, `max_segments` or the disk leaves no space.
 
         The result is only advisory. It assumes an item of the average size of the unacked items.
-        For `max_segments`, it assumes the average size of all items put, if that is larger.
+        For `max_segments`, it assumes the average size of all items put, if that is larger. It
+        also uses that size for the disk if the queue is empty.
         """
         now, options = self._stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]
-        if sizing.is_full(min(free, self._free_on_disk(now, options)), backlog, depth):
+        frame = sizing.expected_frame(backlog, depth, now["enqueued_bytes"], now["enqueued_items"])
+        if sizing.is_full(free, backlog, depth) or self._free_on_disk(now, options) < frame:
             return True
         # A few small, slow items can keep every segment file in use. Their size says little about
         # the next item, so test that limit with the average size of all items ever put.
@@ -402,8 +404,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         )
 
     def _free_on_disk(self, now: dict[str, Any], options: Options) -> int:
-        allocated, kept = now["allocated_free_bytes"], now["kept_segments"]
-        return sizing.free_on_disk(self.path, options.segment_size, allocated, kept)
+        allocated, kept, empty = now["allocated_free_bytes"], now["kept_segments"], not now["depth"]
+        return sizing.free_on_disk(self.path, options.segment_size, allocated, kept, empty)
 
     def _exhausted(self) -> bool:
         return sizing.is_full(self._stats()["free_bytes"], 0, 0)

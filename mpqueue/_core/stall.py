@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -14,38 +15,49 @@ if TYPE_CHECKING:
 NO_CONSUMER_S = 10.0
 """The default time limit if no consumer can free space. It allows for a consumer restart."""
 NO_PROGRESS_S = 300.0
-"""The default time limit if a consumer has items but removes none. It allows for slow jobs."""
+"""The default time limit if a consumer has items but makes no room. It allows for slow jobs."""
 
 
 class Stall:
     """Watches a full queue for progress during one wait for space.
 
+    Progress means that the backlog is smaller than at any earlier time in this wait, or that the
+    oldest item was settled and is older than the wait. Items that merely pass through the remaining
+    space are not progress, because they could do so forever without making room.
+
     Args:
         queue: The full queue.
-        timeout: The seconds to wait while no item leaves the queue, or None for the defaults.
+        timeout: The seconds to wait without progress, or None for the defaults.
     """
 
     def __init__(self, queue: Queue[Any], timeout: float | None) -> None:
         self._queue = queue
         self._timeout = timeout
-        self._removed: int | None = None
-        self._removed_at = self._consumable_at = 0.0
+        self._first_new_seq: int | None = None
+        self._lowest: tuple[float, ...] = (math.inf,) * 3
+        self._removed = 0  # The number of removed items at the time of the last progress.
+        self._progress_at = self._consumable_at = 0.0
 
     def cause(self) -> str | None:
         """Return the reason to give up, or None to keep waiting. Call this after each refusal."""
         stats, now = self._queue.stats(), time.monotonic()
         removed = stats.items_settled - stats.items_moved  # A move frees no space.
-        if removed != self._removed:
-            self._removed, self._removed_at, self._consumable_at = removed, now, now
+        if self._first_new_seq is None:
+            self._first_new_seq = stats.next_seq
+        remaining = stats.depth, stats.backlog_bytes, max(0, self._first_new_seq - stats.floor)
+        if (lowest := tuple(map(min, self._lowest, remaining))) != self._lowest:
+            self._lowest, self._removed = lowest, removed
+            self._progress_at = self._consumable_at = now
         if obstacle := _obstacle(stats):
             if self._timeout is None and now - self._consumable_at >= NO_CONSUMER_S:
                 return obstacle
         else:
             self._consumable_at = now
         limit = NO_PROGRESS_S if self._timeout is None else self._timeout
-        if now - self._removed_at < limit:
+        if now - self._progress_at < limit:
             return None
-        return obstacle or f"the consumer has removed no item for {human_time(limit)}"
+        failure = "removed no item" if removed == self._removed else "made no more room"
+        return obstacle or f"the consumer has {failure} for {human_time(limit)}"
 
 
 def _obstacle(stats: Stats) -> str | None:

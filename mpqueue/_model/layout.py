@@ -290,6 +290,7 @@ CONTROL = Layout(
     "durable_bytes:Q flush_recent_ns:Q flushed_at_ns:Q torn_items:Q recovered_at_most:Q "
     "recoveries:Q "
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I refused_bytes:Q "
+    "refused_dead_seq:Q "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
     "large_body_generation:Q "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "
@@ -337,15 +338,29 @@ def position_parts(value: int) -> tuple[int, int]:
     return value >> POSITION_BITS, (value & ((1 << POSITION_BITS) - 1)) << 5
 
 
+def page_aligned(size: int) -> int:
+    """Round a size up to a whole number of pages."""
+    return (size + PAGE - 1) & ~(PAGE - 1)
+
+
+def control_bytes(max_members: int, window: int, key_window: int) -> int:
+    """Return the size of the control file for an ack window of `window` items."""
+    tables = [CONTROL.size, max_members * MEMBER.size, RING * RING_ENTRY.size]
+    tables += [window // 2, 8 * window]  # The ack window and the attempts table.
+    if key_window:
+        buckets = 8 << key_window.bit_length()
+        tables.append(DEDUP_RING.size + buckets + (key_window + BATCH_MAX) * DEDUP_SLOT.size)
+    return sum(map(page_aligned, tables))
+
+
 def cursor_slot_bytes(window: int) -> int:
     """Return the distance between the cursor slots for an ack window of `window` items."""
-    raw = CURSOR_HEADER + window // 8 + CURSOR_ATTEMPTS * CURSOR_ATTEMPT.size
-    return (raw + PAGE - 1) & ~(PAGE - 1)
+    return page_aligned(CURSOR_HEADER + window // 8 + CURSOR_ATTEMPTS * CURSOR_ATTEMPT.size)
 
 
 def keys_offset(attempts_offset: int, window: int) -> int:
     """Return the offset of the deduplication table in `control`, after the attempts table."""
-    return (attempts_offset + 8 * window + PAGE - 1) & ~(PAGE - 1)
+    return page_aligned(attempts_offset + 8 * window)
 
 
 def keys_bytes(key_window: int) -> int:

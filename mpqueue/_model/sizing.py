@@ -9,7 +9,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from mpqueue._model.layout import RING, SEGMENT_FIRST
+from mpqueue._model.layout import PAGE, RING, SEGMENT_FIRST
 from mpqueue._model.stats import Stats
 
 _DEFAULT_SIZE = 16 << 20
@@ -91,7 +91,14 @@ def check(options: Mapping[str, Any]) -> None:
     )
 
 
-def free_on_disk(path: str | os.PathLike[str], segment_size: int, allocated: int, kept: int) -> int:
+def smallest_segment(segment_size: int, empty: bool) -> int:
+    """Return the smallest segment that a put creates on a nearly full disk, as in `put.c`."""
+    return 32 << 10 if empty else min(512 << 10, segment_size // 2 // PAGE * PAGE)
+
+
+def free_on_disk(
+    path: str | os.PathLike[str], segment_size: int, allocated: int, kept: int, empty: bool
+) -> int:
     """Return the frame bytes that a queue can still store before the disk refuses a segment.
 
     Args:
@@ -99,12 +106,15 @@ def free_on_disk(path: str | os.PathLike[str], segment_size: int, allocated: int
         segment_size: The queue's option.
         allocated: The unused bytes in the segment being written and in the preallocated next one.
         kept: The number of empty segments that are kept for reuse.
+        empty: Whether the queue has no items.
     """
     with contextlib.suppress(OSError):
         disk = os.statvfs(path)
         if disk.f_blocks:
-            segments = kept + disk.f_bavail * disk.f_frsize // segment_size
-            return allocated + segments * (segment_size - SEGMENT_FIRST)
+            segments, rest = divmod(disk.f_bavail * disk.f_frsize, segment_size)
+            if rest >= smallest_segment(segment_size, empty):
+                allocated += rest - SEGMENT_FIRST
+            return allocated + (kept + segments) * (segment_size - SEGMENT_FIRST)
     return 1 << 62
 
 
@@ -115,7 +125,12 @@ def is_full(free_bytes: int, backlog_bytes: int, depth: int) -> bool:
 
 def fraction_used(stats: Stats) -> float:
     """Return how close the queue is to the first limit that it will reach, from 0 to 1."""
-    return 1 - stats.free_bytes / max(1, stats.backlog_bytes + stats.free_bytes)
+    return stats.backlog_bytes / max(1, stats.backlog_bytes + stats.free_bytes)
+
+
+def expected_frame(backlog_bytes: int, depth: int, total_bytes: int, total_items: int) -> int:
+    """Return the average frame size of the backlog or, if there is none, of all items ever put."""
+    return average_frame(*((backlog_bytes, depth) if depth else (total_bytes, total_items)))
 
 
 def average_frame(total_bytes: int, frames: int) -> int:

@@ -116,7 +116,13 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         "capacity_bytes": min(values["max_bytes"] or capacity, capacity),
         "free_bytes": min(
             *free_bytes_by_limit(control, backlog, depth).values(),
-            sizing.free_on_disk(view.path, values["segment_size"], _allocated(control), len(kept)),
+            sizing.free_on_disk(
+                view.path,
+                values["segment_size"],
+                allocated_free_bytes(control),
+                len(kept),
+                not depth,
+            ),
         ),
         "disk_bytes": _disk_bytes(view.path),
         "read_seq": max(consumer["window_start"], gauges["read_seq"]),
@@ -145,8 +151,7 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
     values = control.values
     # Estimate the frame size from the backlog. For an empty queue, use the lifetime average, so
     # that the free space does not change abruptly when the queue drains.
-    sample = (backlog, depth) if depth else (control.tail["bytes"], control.tail["items"])
-    average = sizing.average_frame(*sample)
+    average = sizing.expected_frame(backlog, depth, control.tail["bytes"], control.tail["items"])
     free = {}
     if values["capacity"]:
         free["capacity"] = max(0, values["capacity"] - depth) * average
@@ -155,7 +160,7 @@ def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str,
     return {**free, "max_segments": _free_in_segments(control, average)}
 
 
-def _allocated(control: Control) -> int:
+def allocated_free_bytes(control: Control) -> int:
     """Return the unused bytes in the segment being written and in the preallocated next one."""
     tail, offset = layout.position_parts(control.tail["position"])
     used = {tail: offset, tail + 1: layout.SEGMENT_FIRST}

@@ -108,7 +108,11 @@ def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], 
         report, skipped = _check(path, deep, sample)
     except (MpqueueError, OSError) as error:
         return [Finding("error", "dead/meta", -1, -1, str(error))], 0
-    return [finding._replace(file=f"dead/{finding.file}") for finding in report.findings], skipped
+    findings = list(report.findings)
+    # A full disk can interrupt the creation of the queue. The next dead letter completes it.
+    if not (path / "cursor").exists() and not any(path.glob("segment-*")):
+        findings = [finding for finding in findings if finding.file != "cursor"]
+    return [finding._replace(file=f"dead/{finding.file}") for finding in findings], skipped
 
 
 def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool = True) -> Report:

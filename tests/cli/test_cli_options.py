@@ -62,6 +62,10 @@ def test_every_option_has_a_help_text() -> None:
     ] == []
 
 
+def test_no_help_text_shows_none_as_a_default() -> None:
+    assert [_name(action) for _, action in _options() if "default: None" in action.help] == []
+
+
 @pytest.fixture
 def source(tmp_path: Path) -> Path:
     path = tmp_path / "source"

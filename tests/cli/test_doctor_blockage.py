@@ -31,6 +31,16 @@ def _blocked(path: Path, code: int = 6) -> str:
     return text
 
 
+def _refuse_a_segment(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate a full disk on which a put has failed to allocate a segment."""
+    disk = list(os.statvfs(path))
+    disk[4] = 0  # f_bavail
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
+    with open(path / "control", "r+b", buffering=0) as control:
+        size = struct.pack("<Q", 1 << 16)
+        os.pwrite(control.fileno(), size, layout.CONTROL.offset("refused_bytes"))
+
+
 def _apply_remedy(path: Path, code: int = 6) -> None:
     (command,) = re.findall("`(.*?)`", _blocked(path, code))
     assert main(shlex.split(command)[1:]) == 0
@@ -97,9 +107,7 @@ def test_a_full_disk_with_segments_kept_for_held_items(
             q.put(bytes(40_000))
             c.take()
         c.checkpoint()
-        disk = list(os.statvfs(spool))
-        disk[4] = 0  # f_bavail
-        monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
+        _refuse_a_segment(spool, monkeypatch)
         assert re.search("kept only for slow.*, or settle the 8 items", _blocked(spool))
         assert not any("max_bytes" in entry.text for entry in doctor.examine(str(spool)))
         c.ack_many(held)
@@ -115,9 +123,7 @@ def test_trimmed_segments_are_counted_as_files(
             held.append(c.reserve())
             c.take()
             c.checkpoint()
-        disk = list(os.statvfs(spool))
-        disk[4] = 0  # f_bavail
-        monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
+        _refuse_a_segment(spool, monkeypatch)
         assert re.search(r" [89] of the 10 segments in use .* KiB on disk\)", _blocked(spool))
         c.ack_many(held)
 
@@ -200,7 +206,7 @@ def test_a_stopped_consumer(spool: Path) -> None:
 def test_a_full_disk(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mpqueue.Queue(spool).close()
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 9, *[0] * 7)))
-    assert "free at least 16" in _blocked(spool)
+    assert "free at least 64.0 KiB" in _blocked(spool)
 
 
 def test_a_disk_quota(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:

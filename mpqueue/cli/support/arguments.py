@@ -270,8 +270,8 @@ def add_wait(
 def add_stall_timeout(parser: argparse.ArgumentParser) -> None:
     """Add --stall-timeout to a subcommand that waits for space in a full queue."""
     text = (
-        "give up if no item leaves the full queue for this long (default: 5m, or 10s if no "
-        "consumer can free space)"
+        "give up if the consumer makes no more room in the full queue for this long (default: 5m, "
+        "or 10s if no consumer can free space)"
     )
     add_time(parser, "--stall-timeout", text)
 
@@ -294,7 +294,7 @@ def add_option(parser: argparse.ArgumentParser, flag: str, text: str, **settings
     Write the default as a user would type it, for example "20ms". argparse passes a string default
     through the option's `type` function.
     """
-    if "default" in settings:
+    if settings.get("default") is not None:
         text += f" (default: {settings['default']})"
     parser.add_argument(flag, help=text, **settings)
 

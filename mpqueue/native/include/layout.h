@@ -648,6 +648,9 @@ struct mpq_control {
     /* The size of the segment that a put last failed to allocate on disk, or 0 if a put has
      * allocated one since. It is only used for diagnosis. */
     _Atomic uint64_t refused_bytes;
+    /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
+     * been settled since. It is only used for diagnosis. */
+    _Atomic uint64_t refused_dead_seq;
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;

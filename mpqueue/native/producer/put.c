@@ -23,6 +23,7 @@
 #include "producer/dedup.h"
 
 #define COPY_UNLOCKED_BYTES (64u * 1024u)
+#define SMALLEST_SEGMENT_BYTES (32u * 1024u)
 
 static void count_enqueued(struct mpq_queue *queue, uint64_t items, uint64_t bytes)
 {
@@ -218,23 +219,41 @@ static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call 
     return status;
 }
 
-/* Prepares the segment that copies need. If the disk has no room for it, a smaller one is tried,
- * because moving items can free much more space than it takes. */
-static mpq_status prepare_for_copies(struct mpq_queue *queue, const struct mpq_item_in *items,
-                                     uint32_t count, const struct mpq_claim *claim,
-                                     const struct mpq_call *call, struct mpq_error *error)
+static bool is_empty(const struct mpq_queue *queue)
 {
-    const mpq_status status =
-        mpq_segment_prepare_spare(queue, claim->need_generation, claim->need_bytes, call, error);
-    uint64_t bytes = MPQ_SEGMENT_FIRST + MPQ_PAGE - 1;
+    return mpq_consumer_record_read(queue->control).totals.settled_items >=
+           mpq_tail_read(queue->control).items;
+}
+
+/* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
+ *
+ * If the disk has no room, other sizes are tried, because the tail's segment can be reclaimed only
+ * after the tail has left it. A full-size segment may still succeed by reusing a kept file. The
+ * last free blocks are only for copies, which can free more space than they take, and for an empty
+ * queue, in which no ack can free space. _model/sizing.py has the same sizes. */
+static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
+                                               const struct mpq_item_in *items, uint32_t count,
+                                               struct mpq_claim *claim, const struct mpq_call *call,
+                                               struct mpq_error *error)
+{
+    const bool copy = claim->kind == MPQ_CLAIM_COPY;
+    const uint64_t page_mask = ~(uint64_t)(MPQ_PAGE - 1);
+    uint64_t least = MPQ_SEGMENT_FIRST + MPQ_PAGE - 1;
     for (uint32_t i = 0; i < count; i++)
-        bytes += MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length);
-    bytes = mpq_max64(bytes & ~(uint64_t)(MPQ_PAGE - 1),
-                      mpq_min64(MPQ_SMALL_SEGMENT_BYTES,
-                                queue->segment_size / 2 & ~(uint64_t)(MPQ_PAGE - 1)));
-    return status == MPQ_NO_SPACE && bytes < claim->need_bytes
-               ? mpq_segment_prepare_spare(queue, claim->need_generation, bytes, call, error)
-               : status;
+        least += MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length);
+    const uint64_t small = mpq_min64(MPQ_SMALL_SEGMENT_BYTES, queue->segment_size / 2 & page_mask);
+    const uint64_t sizes[] = {claim->need_bytes, queue->segment_size, small,
+                              copy || is_empty(queue) ? SMALLEST_SEGMENT_BYTES : small};
+    mpq_status status = MPQ_NO_SPACE;
+    for (unsigned i = 0; i < sizeof sizes / sizeof *sizes && status == MPQ_NO_SPACE; i++) {
+        const uint64_t bytes = mpq_max64(sizes[i], least & page_mask);
+        if (i != 0 && bytes == claim->need_bytes)
+            continue;
+        claim->need_bytes = bytes;
+        status = (copy ? mpq_segment_prepare_spare
+                       : mpq_segment_prepare)(queue, claim->need_generation, bytes, call, error);
+    }
+    return status;
 }
 
 /* Records whether a put could allocate its segment, so that monitoring shows a full disk. */
@@ -274,10 +293,10 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_SEGMENT) {
             if (claim_kind == MPQ_CLAIM_ROLL) /* The queue is idle, so a small segment is enough. */
                 attempt.claim.need_bytes = mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES);
-            status = claim_kind == MPQ_CLAIM_COPY
-                         ? prepare_for_copies(queue, items, count, &attempt.claim, call, error)
-                         : mpq_segment_prepare(queue, attempt.claim.need_generation,
-                                               attempt.claim.need_bytes, call, error);
+            status = keyed != NULL
+                         ? prepare_segment(queue, keyed->new_items, keyed->new_count,
+                                           &attempt.claim, call, error)
+                         : prepare_segment(queue, items, count, &attempt.claim, call, error);
             is_full = status == MPQ_FULL;
             if (claim_kind == MPQ_CLAIM_PUT)
                 record_allocation(queue, status, attempt.claim.need_bytes, counted_full, error);

@@ -238,6 +238,7 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     io->free(io, copy);
     if (status == MPQ_OK)
         return settle_moved(consumer, seq, error);
+    mpq_store(consumer->queue->control->refused_dead_seq, seq);
     /* Close the dead-letter queue so that the next move reopens it, which may clear the error. */
     if (status != MPQ_FULL)
         close_dead(consumer->dead_letters);

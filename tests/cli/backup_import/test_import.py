@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -594,6 +595,23 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
                 b"3",
                 b"4",
             ]
+
+
+@pytest.mark.parametrize("makes_room", [False, True])
+def test_only_items_that_make_room_extend_the_wait(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, makes_room: bool
+) -> None:
+    ticks = iter(range(100))
+    monkeypatch.setattr(stall, "time", SimpleNamespace(monotonic=lambda: next(ticks)))
+    with mpqueue.Queue(spool, durability="none") as queue, queue.consumer() as consumer:
+        queue.put(b"later", delay=3600)
+        queue.put_many([bytes(1000)] * (10 if makes_room else 1))
+        watch, causes = stall.Stall(queue, 3), []
+        for _ in range(10):
+            causes.append(watch.cause())
+            queue.put(b"small")
+            consumer.take()
+    assert causes[-1] == (None if makes_room else "the consumer has made no more room for 3.0 s")
 
 
 def test_import_says_that_a_full_queue_has_only_delayed_items(

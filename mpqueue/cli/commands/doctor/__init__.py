@@ -18,14 +18,14 @@ from rich.text import Text
 
 from mpqueue._core import semaphore
 from mpqueue._model import layout, sizing
-from mpqueue._util.display import human_time
+from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
-from mpqueue.cli.commands.doctor import blockage
+from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
-from mpqueue.reader import Inspection, Report, inspect
+from mpqueue.reader import Inspection, Record, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
-from mpqueue.reader.stats import read_stats
+from mpqueue.reader.stats import allocated_free_bytes, read_stats
 from mpqueue.reader.verify import verify_sample
 
 EXAMPLES = """\
@@ -44,6 +44,7 @@ _LIMITATIONS = {
 _UNWRAPPED_WIDTH = 10_000  # Wide enough that redirected output has one line per finding.
 _MANY_ATTEMPTS = 10
 _RETRY_SAMPLE = 100  # The number of oldest items whose attempts are checked.
+_DEAD_LETTER_METADATA = 16 << 10  # An estimate in bytes.
 _MAX_AGE_S = 300
 """The age of the oldest item, in seconds, above which `doctor` warns about the backlog.
 
@@ -121,7 +122,10 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     if path.is_symlink() or (path.exists() and not path.is_dir()):
         yield Advice("warning", "blocked", f"{cannot_store}: not a directory; move it elsewhere")
         return
+    waiting = _awaiting_dead_letter(view)
     if not (path / "meta").exists():  # If the file was lost, _files() reports that.
+        if waiting is not None:
+            yield _stuck_item(view, waiting, room=0, empty=True)
         return
     counts = verify_sample(path)[0].counts
     with inspect(path) as letters:
@@ -131,6 +135,10 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         ]
         if letters.meta.sealed:
             problems.append(f"it is sealed; run {blockage.command(letters, 'seal', '--undo')}")
+        control = letters.source.control
+        room = 0 if control is None else allocated_free_bytes(control)
+    if waiting is not None and not problems:
+        yield _stuck_item(view, waiting, room, empty=not counts.depth)
     for text in problems:
         yield Advice("warning", "blocked", f"{cannot_store}: {text}")
     number = counts.ready
@@ -140,6 +148,30 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "dead", text)
     else:
         yield Advice("ok", "dead", "no dead letters")
+
+
+def _awaiting_dead_letter(view: Inspection) -> Record | None:
+    """Return the last item that a consumer failed to dead-letter, if it is still unsettled."""
+    control = view.source.control
+    if control is None or not (seq := control.values["refused_dead_seq"]):
+        return None
+    item = next(view.items(from_seq=seq), None)
+    return item if item is not None and item.seq == seq else None
+
+
+def _stuck_item(view: Inspection, item: Record, room: int, empty: bool) -> Advice:
+    """Explain why `item` is still queued. `room` is the unused space in the segments of `dead/`."""
+    # The dead letter also stores the item's origin, the reason and the failure history.
+    frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA
+    name = f"item {item_name(item.id)}"
+    if frame > room:
+        need = space.for_dead_letter(view, frame, empty)
+        if cause := space.shortage(view.path, need) or blockage.try_allocation(
+            view.path, need.size
+        ):
+            return Advice("warning", "blocked", f"{name} cannot be dead-lettered: {cause}")
+    text = f"{name} is waiting for a consumer to dead-letter it; if one is running, check its log"
+    return Advice("warning", "dead", text)
 
 
 def _location(view: Inspection) -> Iterator[Advice]:
@@ -350,14 +382,15 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     limit = options["segment_size"] * options["max_segments"]
     # The files can exceed max_bytes by three segments: the oldest and the newest are only partly
     # used, and one more is empty. Detached segments are only partly used too.
+    extra = 3 * options["segment_size"] + sum(blockage.detached_segments(view))
     if options["max_bytes"]:
-        extra = 3 * options["segment_size"] + sum(blockage.detached_segments(view))
         limit = min(limit, options["max_bytes"] + extra)
     growth = max(0, limit - used)
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))
-    used += sum(file.stat().st_size for file in others if file.exists())
     disk = os.statvfs(view.path)
     free = disk.f_bavail * disk.f_frsize
+    fitting = used + free - extra  # The highest max_bytes with which the files fit on the disk.
+    used += sum(file.stat().st_size for file in others if file.exists())
     text = (
         f"{output.human_bytes(free)} free; the queue uses {output.human_bytes(used)} and may grow "
         f"by {output.human_bytes(growth)}"
@@ -367,9 +400,12 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
         # max_bytes does not limit detached segments, and lowering it frees no space.
         if blockage.detached_segments(view):
             text += f"; {blockage.describe_detached(view)}"
-        elif free >= options["segment_size"]:
-            text += " or set a lower max_bytes"
+        elif free > extra:
+            text += f" or run {blockage.command(view, 'set', f'max_bytes={fitting}')}"
     yield Advice("warning" if free < growth else "ok", "disk", text)
+    if disk.f_files and disk.f_favail < 2:
+        text = "the disk is out of inodes, so puts fail when they need a new segment; delete files"
+        yield Advice("warning", "disk", text)
     # Only warn, because the producer may have had limits that doctor cannot test, or the cause may
     # be gone.
     if view.source.control is not None and (refused := view.source.control.values["refused_bytes"]):

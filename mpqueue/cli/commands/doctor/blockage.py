@@ -19,11 +19,12 @@ from mpqueue._model import layout, sizing
 from mpqueue._model.stats import Stats
 from mpqueue._util import descriptors
 from mpqueue._util.plural import count
+from mpqueue.cli.commands.doctor import space
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
 from mpqueue.reader.control import is_kept
 from mpqueue.reader.segment import allocated_bytes, list_segments
-from mpqueue.reader.stats import free_bytes_by_limit
+from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
 _SEGMENTS_MAX = layout.RING // 2
@@ -46,7 +47,7 @@ def command(view: Inspection, subcommand: str, *words: str) -> str:
 def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
     yield from limits(view, counts, now)
-    yield from _disk(view, now)
+    yield from _disk(view, counts, now)
     yield from _file_size_limits(view)
     yield from permissions(view)
     if now is not None:
@@ -179,40 +180,47 @@ def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> l
     return []
 
 
-def _disk(view: Inspection, now: Stats | None) -> Iterator[str]:
-    disk = os.statvfs(view.path)
-    free, needed = disk.f_bavail * disk.f_frsize, view.options["segment_size"]
-    control = view.source.control
-    refused = 0 if control is None else control.values["refused_bytes"]
-    if disk.f_flag & os.ST_RDONLY:
+def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
+    if os.statvfs(view.path).f_flag & os.ST_RDONLY:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
-    elif refused > max(free, needed):
-        yield (
-            f"a put was refused because it needs {output.human_bytes(refused)} of disk space and "
-            f"{output.human_bytes(free)} is free; free more space, or put smaller items"
+        return
+    segment_size, control = view.options["segment_size"], view.source.control
+    if now is None or control is None:  # Recovery closes the last segment.
+        frame = sizing.average_frame(counts.backlog_bytes, counts.depth)
+        empty, refused, has_room = not counts.depth, 0, False
+    else:
+        totals = now.bytes_enqueued, now.items_enqueued
+        frame = sizing.expected_frame(now.backlog_bytes, now.depth, *totals)
+        empty, refused = not now.depth, control.values["refused_bytes"]
+        has_room = (not refused and frame <= allocated_free_bytes(control)) or (
+            now.kept_segments > 0 and max(refused, frame) <= segment_size
         )
-    elif free < needed:
-        text = (
-            f"the disk has {output.human_bytes(free)} free, so puts fail when they need a new "
-            "segment; "
-        )
-        remedy = f"free at least {output.human_bytes(needed)}"
+    opening = space.for_opening(view)
+    segment = space.for_segment(segment_size, max(frame, refused - layout.SEGMENT_FIRST), empty)
+    if lack := space.shortage(view.path, opening):
+        yield f"the queue cannot be used until its control or cursor file is replaced, but {lack}"
+    elif lack := space.shortage(view.path, opening.plus(segment)):
+        if has_room:
+            return
+        text = f"puts fail because they need a new segment of {output.human_bytes(segment.size)}"
         if detached_segments(view):
-            text += f"{describe_detached(view)}; "
-            remedy += f", or {_ways_to_free_space(now)}"
-        yield text + remedy
-    elif disk.f_files and not disk.f_favail:
-        yield "the disk has no free inodes, so puts fail when they need a new segment; delete files"
-    elif failure := _try_allocation(view.path, max(refused, needed)):
-        yield failure
+            yield f"{text}; {describe_detached(view)}; {lack}, or {_ways_to_free_space(now)}"
+        else:
+            yield f"{text}, but {lack}"
+    else:
+        # A put does not try a smaller segment if a file size limit refuses the full size.
+        limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
+        size = max(segment_size, segment.size) if limited else segment.size
+        if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
+            yield f"puts fail when they need a new segment: {failure}"
 
 
-def _try_allocation(path: Path, size: int) -> str | None:
+def try_allocation(path: Path, size: int) -> str | None:
     """Allocate and discard an unnamed file of `size` bytes, and describe the failure, if any.
 
     This finds the limits that statvfs() does not show, such as quotas.
     """
-    amount, user = output.human_bytes(size), os.geteuid()
+    amount, user = space.amount(size), os.geteuid()
     try:
         with descriptors.directory(path) as directory, _as_owner(os.fstat(directory)):
             user = os.geteuid()
@@ -229,7 +237,7 @@ def _try_allocation(path: Path, size: int) -> str | None:
             errno.EPERM: "remove the directory's immutable attribute with `chattr -i`",
         }
         if remedy := remedies.get(error.errno or 0):
-            return f"puts fail when they need a new segment of {amount}: {error.strerror}; {remedy}"
+            return f"{error.strerror}; {remedy}"
     return None
 
 

@@ -167,10 +167,7 @@ class Runner(Supervisor):
         if self._args.batch is not None and separator is not None and separator in bytes(body):
             # The command would read the body as several items.
             reason = f"contains the batch separator {separator.decode()!r}"
-            self._relay.report(
-                f"{describe([item])} {reason}; dead-lettered (use --jsonl or --frame u32)"
-            )
-            self.deliveries.reject(item, reason, None)
+            self.deliveries.reject(item, reason, f"{reason} (use --jsonl or --frame u32)")
             return None
         return body
 

@@ -1,0 +1,116 @@
+"""Compute the disk space and the inodes that a queue needs in order to make progress."""
+
+from __future__ import annotations
+
+import math
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from mpqueue._model import layout, sizing
+from mpqueue._util.plural import count
+from mpqueue.cli.support import output
+from mpqueue.reader import Inspection
+from mpqueue.reader.segment import list_segments, open_segment
+
+# Filesystems need some blocks for directories and for their own records.
+_OVERHEAD = 32 << 10
+
+
+class Need(NamedTuple):
+    """The bytes and inodes that must be free. Negative values stand for space that is released."""
+
+    size: int = 0
+    inodes: int = 0
+
+    def plus(self, other: Need) -> Need:
+        """Return the sum of two needs."""
+        return Need(self.size + other.size, self.inodes + other.inodes)
+
+
+def amount(size: int) -> str:
+    """Format a size that the user must free. It is rounded up, so that the advice is sufficient."""
+    size += _OVERHEAD
+    step = (1 << max(10, min(30, (size.bit_length() - 1) // 10 * 10))) / 10
+    return output.human_bytes(math.ceil(size / step) * step)
+
+
+def shortage(path: Path, need: Need) -> str | None:
+    """Return what the disk lacks and the remedy, or None if the disk meets the need."""
+    disk = os.statvfs(path)
+    free = disk.f_bavail * disk.f_frsize
+    has, remedies = [], []
+    if disk.f_blocks and free < need.size:
+        has.append(f"{output.human_bytes(free)} free")
+        remedies.append(f"free at least {amount(need.size - free)}")
+    if disk.f_files and disk.f_favail < need.inodes:
+        has.append(count(disk.f_favail, "free inode"))
+        remedies.append(f"delete at least {count(need.inodes - disk.f_favail, 'file')}")
+    return f"the disk has {' and '.join(has)}; {' and '.join(remedies)}" if has else None
+
+
+def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
+    """Return what a put needs for a new segment. The file has two names while it is created."""
+    fitting = layout.page_aligned(layout.SEGMENT_FIRST + frame_bytes)
+    return Need(max(fitting, sizing.smallest_segment(segment_size, empty)), 2)
+
+
+def for_opening(view: Inspection) -> Need:
+    """Return what is needed to replace lost control and cursor files, as in `rebuild_commit.c`."""
+    key_window = view.options["key_window"] or 0
+    need = _for_files(view, view.path, key_window)
+    # Finding the unused segments requires a full scan, so do it only if their space is needed.
+    if shortage(view.path, need) and not any(member.alive for member in view.members):
+        for generation in _unused_segments(view):
+            file = (view.path / layout.segment_name(generation)).stat()
+            if file.st_nlink == 1:
+                need = need.plus(Need(-file.st_blocks * 512, -1))
+    # If only the control file is lost, recovery rewrites `keys` before it deletes any segment.
+    if view.control is None and all((view.path / name).exists() for name in ("keys", "cursor")):
+        keys = layout.page_aligned(layout.keys_bytes(key_window))
+        return Need(max(need.size, keys), max(need.inodes, 1))
+    return need
+
+
+def for_dead_letter(view: Inspection, frame_bytes: int, empty: bool) -> Need:
+    """Return what is needed to create the rest of `dead/` and a segment for one dead letter."""
+    path = view.path / "dead"
+    need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))
+    if not (path / "meta").exists():
+        need = need.plus(Need((view.path / "meta").stat().st_size, 1))
+    return need.plus(for_segment(view.options["segment_size"], frame_bytes, empty))
+
+
+def _for_files(view: Inspection, path: Path, key_window: int) -> Need:
+    window = view.meta.window_items
+    sizes = {
+        "control": layout.control_bytes(view.options["max_members"], window, key_window),
+        "cursor": 2 * layout.cursor_slot_bytes(window),
+    }
+    need = Need()
+    for name, size in sizes.items():
+        try:
+            file = (path / name).stat()
+        except FileNotFoundError:
+            need = need.plus(Need(size, 1))
+        else:
+            need = need.plus(Need(max(0, size - file.st_size)))
+    return need
+
+
+def _unused_segments(view: Inspection) -> list[int]:
+    """Return the generations that recovery deletes before it creates a lost file."""
+    acks = view.acks
+    needed = {frame.generation for frame in view.scan() if not acks.settled(frame.seq, frame.state)}
+    first, _ = layout.position_parts(acks.window_position)
+
+    def is_unused(generation: int) -> bool:
+        if not needed or generation < first:
+            return generation not in needed
+        if (segment := open_segment(view.path, generation, view.meta)) is None:
+            return False
+        with closing(segment):
+            return segment.roll is None and generation > max(needed)
+
+    return list(filter(is_unused, list_segments(view.path)))
