@@ -175,7 +175,7 @@ class Poisoned(_SystemError):
 
 
 class FlushFailed(Poisoned):
-    """The flush of this call failed, so its items may or may not survive a power failure."""
+    """The flush of this call failed, so its items may or may not survive a power cut."""
 
 
 class NoSpace(_SystemError):

@@ -73,7 +73,7 @@ class Inbox:
         consumer: The consumer that reserves the items.
         table: The marker table, which is created if necessary.
         keep: Seconds to keep a marker when a duplicate of its item may still arrive.
-        allow_weak: Accept database settings under which a power failure can undo a commit. The
+        allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost.
 
     Raises:
@@ -125,7 +125,7 @@ class Inbox:
         )
 
     def durability(self) -> dict[str, str]:
-        """Return the database settings that determine whether a commit survives a power failure."""
+        """Return the database settings that determine whether a commit survives a power cut."""
         return self._database.settings()[0]
 
     @contextlib.contextmanager

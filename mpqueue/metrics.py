@@ -152,7 +152,7 @@ FAMILIES: tuple[Family, ...] = (
     Family("reserved_items", "gauge", "Items in flight: delivered but not yet settled."),
     Family("reserved_bytes", "gauge", "Size of items in flight, including frame overhead."),
     Family("delayed_items", "gauge", "Delayed items."),
-    Family("unsynced_items", "gauge", "Upper bound on the items a power failure could lose now."),
+    Family("unsynced_items", "gauge", "Upper bound on the items a power cut could lose now."),
     Family("unsynced_bytes", "gauge", "Size of unflushed items, including frame overhead."),
     Family(
         "oldest_ready_age_seconds",

@@ -73,7 +73,7 @@ class Outbox:
     Args:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
         table: The outbox table, which is created if necessary.
-        allow_weak: Accept database settings under which a power failure can undo a commit whose
+        allow_weak: Accept database settings under which a power cut can undo a commit whose
             items have already been relayed.
 
     Raises:
@@ -99,7 +99,7 @@ class Outbox:
         self._table = _create(self._database, table)
 
     def durability(self) -> dict[str, str]:
-        """Return the database settings that determine whether a commit survives a power failure."""
+        """Return the database settings that determine whether a commit survives a power cut."""
         return self._database.settings()[0]
 
     def add(self, body: bytes, headers: Mapping[str, str] | None = None) -> None:

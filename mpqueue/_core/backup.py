@@ -39,7 +39,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import layout, mark
 from mpqueue._model.stats import Backup
-from mpqueue._util import descriptors, progress
+from mpqueue._util import descriptors, linux, progress
 from mpqueue.exceptions import InternalError, MpqueueError
 from mpqueue.reader import forward_file
 from mpqueue.reader.acks import Acks
@@ -366,9 +366,8 @@ def _open_locked(path: Path) -> int | None:
         descriptor = open_file(path)
     except FileNotFoundError:
         return None
-    lock = struct.pack("hhqqi", fcntl.F_RDLCK, os.SEEK_SET, layout.BYTE_VIEWS, 1, 0)
     try:
-        fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, lock + bytes(-len(lock) % 8))
+        linux.set_lock(descriptor, fcntl.F_RDLCK, layout.BYTE_VIEWS, 1)
         # The consumer unlinks or renames a file before it reuses or empties it. If the name still
         # exists, the locked file is therefore intact.
         os.lstat(path)

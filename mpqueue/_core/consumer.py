@@ -37,7 +37,7 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
     item:`, or keep the item and ack it later from any thread. Items are decoded on the first access
     to `item.value`, which can raise CodecError.
 
-    An ack survives a crash of the process immediately. It survives a power failure after
+    An ack survives a crash of the process immediately. It survives a power cut after
     `ack_linger` seconds, or once flush(), checkpoint(), close() or `ack(durable=True)` returns.
     Under the "sync" policy every ack is durable on return. The "none" policy gives no guarantee.
 

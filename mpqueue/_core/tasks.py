@@ -238,7 +238,7 @@ class Tasks(FastTasks):
 
     @property
     def interrupted(self) -> int:
-        """The number of items left unacked because an exit or exception cut their work short."""
+        """The number of unacked items whose work Ctrl-C, an exit or a cancellation interrupted."""
         return sum(not item.settled for item in self._interrupted.copy().values())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:

@@ -76,7 +76,7 @@ class Stats:
         reserved_items: The number of items in flight.
         reserved_bytes: The frame bytes of items in flight.
         delayed_items: The number of delayed items that are not due yet.
-        unsynced_items: The maximum number of items that a power failure could lose now, including
+        unsynced_items: The maximum number of items that a power cut could lose now, including
             puts in progress.
         unsynced_bytes: The frame bytes of unsynced items.
         oldest_ready_age_seconds: The age of the oldest unsettled item that is due, or 0.0 if there
@@ -215,7 +215,7 @@ class Member:
         joined_at: The time at which the member opened the queue, in seconds since the Unix epoch.
         items_enqueued: The number of items that the member has put.
         bytes_enqueued: The frame bytes of those items.
-        unsynced_bytes: An upper bound on the member's bytes that a power failure could lose now.
+        unsynced_bytes: An upper bound on the member's bytes that a power cut could lose now.
         full: The number of the member's puts that found the queue full.
         items_dropped: The number of the member's puts that on_full="drop" discarded.
         waits: The number of times that the member slept for any reason.

@@ -8,7 +8,6 @@ import os
 import select
 import signal
 import time
-from pathlib import Path
 from typing import Any
 
 from mpqueue._core.consumer import Item
@@ -16,6 +15,7 @@ from mpqueue._native import pidfd_open
 from mpqueue._pool import handler, output
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
+from mpqueue._util import linux
 
 
 class Worker(Child):
@@ -132,12 +132,7 @@ class Worker(Child):
             return False
         # Ignore zombies. They remain in the process group until they are reaped, and process 1 of a
         # container may never reap them.
-        for path in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError, ValueError):
-                state, _, group = (path / "stat").read_bytes().rpartition(b")")[2].split()[:3]
-                if int(group) == self.pid and state != b"Z":
-                    return True
-        return False
+        return any(each.group == self.pid and each.state != "Z" for each in linux.processes())
 
     def reap(self) -> int:
         """Kill whatever is left of the process group, and return the exit status."""

@@ -35,7 +35,7 @@ _SAVEPOINT = "mpqueue_point"
 
 
 class WeakDurability(MpqueueError, ValueError):
-    """The database is configured so that a power failure can lose a commit."""
+    """The database is configured so that a power cut can lose a commit."""
 
     settings: dict[str, str]
     """The database settings, as reported by `durability()`."""
@@ -137,7 +137,7 @@ def require_durable(database: Database, allow_weak: bool) -> None:
     settings, weakness = database.settings()
     if weakness and not allow_weak:
         raise WeakDurability(
-            f"the database can lose a commit in a power failure: {weakness}, or pass "
+            f"the database can lose a commit in a power cut: {weakness}, or pass "
             "allow_weak=True to accept the risk",
             settings,
         )

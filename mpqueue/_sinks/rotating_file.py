@@ -20,7 +20,7 @@ renames F to F.1. An interrupted rotation leaves an unused name, which the next 
 A new F gets the mode, owner and group of the previous one, and a new F.mark gets those of F.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
-rename. Otherwise a power failure may lose or duplicate entries.
+rename. Otherwise a power cut may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
 before each batch. Entries that they remove are not written again, with one exception: if entries
@@ -41,7 +41,7 @@ from typing import NamedTuple, Self
 
 from mpqueue import _native
 from mpqueue._util import descriptors, sector_record
-from mpqueue.reader.control import boot_id
+from mpqueue._util.linux import boot_id
 from mpqueue.reader.segment import refuse_queue_file
 
 Position = tuple[int, int]
@@ -411,10 +411,10 @@ class RotatingFile:
         size = os.fstat(fd).st_size
         rebooted = saved.boot != self._boot
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
-            self._warn(f"{path}: the file was changed by another program or by a power failure")
+            self._warn(f"{path}: the file was changed by another program or by a power cut")
         elif size > saved.size:
             if rebooted and not saved.synced:
-                self._warn(f"{path}: lines may be duplicated or missing after a power failure")
+                self._warn(f"{path}: lines may be duplicated or missing after a power cut")
             else:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
@@ -472,7 +472,7 @@ class RotatingFile:
 
 
 def _is_partial_write(found: bytes, data: bytes) -> bool:
-    """Return whether `found` is a prefix of `data`, apart from zeros left by a power failure."""
+    """Return whether `found` is a prefix of `data`, apart from zeros left by a power cut."""
     return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))
 
 

@@ -175,7 +175,7 @@ class Backend(BaseTaskBackend):
 
 
 def _create_directory(path: str) -> None:
-    """Create a directory durably, because a power failure must not remove the queues in it."""
+    """Create a directory durably, because a power cut must not remove the queues in it."""
     parent = os.path.dirname(os.path.abspath(path))
     with contextlib.suppress(FileExistsError):
         os.mkdir(path)

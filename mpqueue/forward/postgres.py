@@ -137,7 +137,7 @@ class PostgresTables:
             _, weakness = database.settings()
             if weakness and not self._options.allow_weak:
                 raise SinkRefused(
-                    f"the database can lose a commit in a power failure: {weakness}, or pass "
+                    f"the database can lose a commit in a power cut: {weakness}, or pass "
                     "--allow-weak"
                 )
             for table, columns in _TABLES.items():

@@ -6,7 +6,6 @@ pass their checksums. Only a current control file describes the state of the que
 
 from __future__ import annotations
 
-import fcntl
 import os
 import struct
 from collections.abc import Iterator, Mapping
@@ -14,7 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, linux
+from mpqueue._util.linux import boot_id
 from mpqueue.exceptions import Closed
 from mpqueue.reader.files import Meta, check_version, open_file, xxh64
 
@@ -59,14 +59,6 @@ class Control(NamedTuple):
     consumer: Mapping[str, int]
     totals: Mapping[str, int]
     raw: bytes
-
-
-def boot_id() -> str:
-    """Return the kernel's boot ID, or an empty string if it cannot be read."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""
 
 
 def read_control(directory: Path, meta: Meta) -> Control | None:
@@ -209,14 +201,10 @@ class Liveness:
         """Return whether a byte of the meta file is locked. A failed query counts as locked."""
         if self._file.closed or self._file.lost:
             raise Closed(f"{self._path}: this inspection was closed; call inspect() again")
-        probe = struct.pack("hhqqi", fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
-        probe += bytes(-len(probe) % 8)
         try:
-            answer = fcntl.fcntl(self._file.fileno(), fcntl.F_OFD_GETLK, probe)
+            return linux.is_locked(self._file.fileno(), byte)
         except OSError:
             return True
-        kind = struct.unpack_from("h", answer)[0]
-        return bool(kind != fcntl.F_UNLCK)
 
     def alive(self, incarnation: int) -> bool:
         """Return whether a member is alive. A failed query counts as alive."""

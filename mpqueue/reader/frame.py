@@ -100,7 +100,7 @@ class Source(NamedTuple):
         return max(self.cursor.durable_position if self.cursor is not None else 0, self.recorded)
 
     def torn(self, position: int) -> bool:
-        """Return whether a power failure before a flush can explain bad data at `position`."""
+        """Return whether a power cut before a flush can explain bad data at `position`."""
         if self.control is not None:
             return False
         return position >= max(self.durable_position(), self.loss_bounds.position)

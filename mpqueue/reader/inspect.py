@@ -86,7 +86,7 @@ class Counts(NamedTuple):
         claimed: Frames that a live producer is still writing.
         corrupt: Items whose body fails its checksum.
         lost: Items whose frames cannot be found.
-        torn: Unflushed items that a power failure left incomplete. The next open discards them.
+        torn: Unflushed items that a power cut left incomplete. The next open discards them.
         settled: Settled items in the ack window.
         depth: The sum of `ready`, `gaps`, `claimed`, `corrupt` and `lost`.
         backlog_bytes: The size of the frames counted in `depth`, including their headers.

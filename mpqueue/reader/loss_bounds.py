@@ -1,7 +1,7 @@
 """Derive lower bounds on the accepted data from a control file that is no longer current.
 
 A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power failure occurred, so every claimed item must exist. If
+copied, or one record is corrupt), no power cut occurred, so every claimed item must exist. If
 the file dates from an earlier boot, only the items covered by a completed flush must exist.
 """
 
@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout
-from mpqueue.reader.control import Control, boot_id, record_is_valid
+from mpqueue._util.linux import boot_id
+from mpqueue.reader.control import Control, record_is_valid
 from mpqueue.reader.files import Meta, xxh64
 
 
@@ -18,7 +19,7 @@ class LossBounds(NamedTuple):
     """Lower bounds on the data that the queue must contain.
 
     Attributes:
-        position: Data before this position cannot have been lost to a power failure.
+        position: Data before this position cannot have been lost to a power cut.
         accepted: The lifetime total of accepted items.
         settled: The lifetime total of settled items, or -1 if unknown.
     """

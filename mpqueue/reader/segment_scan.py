@@ -270,7 +270,7 @@ class SegmentScan:
         return reached
 
     def _classify_after_reboot(self, kind: str, code: int, seq: int, offset: int) -> str:
-        """Return `kind`, changed to TORN or GAP if a power failure explains a corrupt frame.
+        """Return `kind`, changed to TORN or GAP if a power cut explains a corrupt frame.
 
         Also set `first_valid_seq` if this is the first frame to show that producers used the
         segment.
@@ -363,7 +363,7 @@ class SegmentScan:
         return batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
-        """Return `batch`, with its items changed to TORN or GAP if a power failure broke it.
+        """Return `batch`, with its items changed to TORN or GAP if a power cut broke it.
 
         A settled item shows that the batch was once complete, so the items after it are kept.
         """

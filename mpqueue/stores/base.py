@@ -58,7 +58,7 @@ class Store(Protocol):
 
         Args:
             ops: (key, value) pairs. A value of None deletes the key if it exists.
-            durable: If true, this and all earlier commits must survive a power failure on return.
+            durable: If true, this and all earlier commits must survive a power cut on return.
                 Otherwise the commit must survive a crash of the process.
 
         Raises:

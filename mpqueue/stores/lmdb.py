@@ -34,7 +34,7 @@ def _used(stat: dict[str, int]) -> int:
 class LmdbStore:
     """A `Store` in an LMDB environment.
 
-    Every commit is durable regardless of the queue's policy, because a power failure can corrupt an
+    Every commit is durable regardless of the queue's policy, because a power cut can corrupt an
     LMDB database that is not synced.
 
     Args:

@@ -25,13 +25,12 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, linux
 from mpqueue.exceptions import Closed, NotAQueue, QueueInUse, QueueRemoved
 from mpqueue.stores.headroom import Headroom
 
 _PARENT_EXIT_S = 5.0  # How long a daemon waits for its parent to exit and release the lock.
 _ID_PREFIX = b"mpqueue store lock "
-_SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2
 
 # The latest session of each lock file. SQLite shares descriptors between all connections to a file,
 # and LMDB refuses a second open, so a stale session must be closed before the next one opens.
@@ -228,18 +227,13 @@ def _close_in_isolation(handles: list[Any]) -> bool:
     The library frees its memory as usual, but cannot close a descriptor number that the application
     has reused. Return whether the handles were closed. This requires Linux 5.9.
     """
-    import ctypes
-
-    libc = ctypes.CDLL(None)
-    libc.pthread_self.restype = ctypes.c_void_p
-    caller, done = libc.pthread_self(), threading.Event()
+    caller, done = linux.thread_id(), threading.Event()
 
     def close() -> None:
-        if libc.pthread_self() == caller:  # Under gevent, this is not a real thread.
+        if linux.thread_id() == caller:  # Under gevent, this is not a real thread.
             return
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        arguments = (_SYS_CLOSE_RANGE, 0, 2**31 - 1, _CLOSE_RANGE_UNSHARE)
-        if libc.syscall(*map(ctypes.c_long, arguments)) == 0:
+        if linux.drop_descriptor_table():
             for handle in handles:
                 handle.close()
             done.set()

@@ -7,13 +7,12 @@ import errno
 import fcntl
 import os
 import sqlite3
-import struct
 import threading
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, linux
 from mpqueue.exceptions import LockTimeout, NoSpace, NotAQueue, QueueRemoved
 from mpqueue.stores.base import Op
 from mpqueue.stores.headroom import Headroom, disk_full
@@ -62,7 +61,7 @@ class _WalGuard:
         for suffix, start, length in _IN_USE_LOCKS:
             file = descriptors.Descriptor(os.open(path + suffix, os.O_RDONLY), path + suffix)
             self._files.append(file)
-            _set_lock(file, fcntl.F_RDLCK, start, length)
+            linux.set_lock(file.fileno(), fcntl.F_RDLCK, start, length)
 
     def check_present(self) -> None:
         """Raise QueueRemoved if the log was deleted or replaced despite the locks."""
@@ -78,14 +77,9 @@ class _WalGuard:
     def close(self) -> None:
         for file in self._files:
             if self._pid == os.getpid() and not (file.closed or file.lost):
-                _set_lock(file, fcntl.F_UNLCK, 0, 0)  # A forked child may share the descriptor.
+                # Unlock explicitly, because a forked child may share the descriptor.
+                linux.set_lock(file.fileno(), fcntl.F_UNLCK, 0, 0)
             file.close()
-
-
-def _set_lock(file: descriptors.Descriptor, kind: int, start: int, length: int) -> None:
-    fcntl.fcntl(
-        file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0)
-    )
 
 
 def _refuse_foreign(path: str) -> None:

@@ -7,13 +7,12 @@ the item is stored keeps it in the source queue if the reader refuses the item o
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import select
 import stat
 from collections.abc import Callable, Iterator
 
-from mpqueue._util import progress
+from mpqueue._util import linux, progress
 from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
@@ -70,11 +69,6 @@ def _socket_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[in
 
 def _pipe_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:
     """Return a function that copies data out of a pipe with tee(2), which does not consume it."""
-    import ctypes
-
-    tee = ctypes.CDLL(None, use_errno=True).tee
-    tee.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_size_t, ctypes.c_uint
-    tee.restype = ctypes.c_ssize_t
     reading, writing = os.pipe()
     stack.callback(os.close, reading)
     stack.callback(os.close, writing)
@@ -82,10 +76,10 @@ def _pipe_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int]
     poll.register(descriptor, select.POLLIN)
 
     def peek(size: int) -> bytes:
-        while (copied := tee(descriptor, writing, size, os.SPLICE_F_NONBLOCK)) < 0:
-            if (code := ctypes.get_errno()) not in (errno.EAGAIN, errno.EINTR):
-                raise OSError(code, os.strerror(code))
-            poll.poll()
-        return os.read(reading, copied)
+        while True:
+            try:
+                return os.read(reading, linux.tee(descriptor, writing, size))
+            except (BlockingIOError, InterruptedError):
+                poll.poll()
 
     return peek

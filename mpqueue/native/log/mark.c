@@ -1,6 +1,6 @@
 /* mark.c - Encode and decode marks. include/layout.h describes their bits.
  *
- * A mark is one aligned word, so neither a crash nor a power failure can tear it. The frame's
+ * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's
  * checksums do not cover it, so it has its own check bits.
  *
  * I1. A single-bit error never changes whether an item is held.

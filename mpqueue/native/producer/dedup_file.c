@@ -3,7 +3,7 @@
  *
  * I1. A frame whose key is in the window is reclaimed only after the key is durable in the file.
  * I2. Only the keys of items below the window start are written, and recovery ignores any others in
- *     the file. Otherwise a key could survive a power failure in which its item was lost.
+ *     the file. Otherwise a key could survive a power cut in which its item was lost.
  * I3. Each record has its own checksum. A corrupt record loses only its own key, so one
  *     duplicate of that item may be accepted. */
 #include "producer/dedup_file.h"

@@ -596,7 +596,7 @@ static PyMethodDef item_methods[] = {
      "Mark the item as processed and remove it from the queue.\n\n"
      "Items can be acked in any order and from any thread. Acking an item twice is harmless.\n\n"
      "The ack survives a process crash immediately. It reaches the disk within `ack_linger`\n"
-     "seconds, unless the durability policy is \"none\". A power failure before then can cause\n"
+     "seconds, unless the durability policy is \"none\". A power cut before then can cause\n"
      "a redelivery.\n\n"
      "Args:\n"
      "    durable: If true, wait until the ack is on disk. The \"sync\" policy always waits.\n\n"

@@ -1,11 +1,10 @@
 /* loss_bounds.c - Determine how many items were accepted, even if their segment files are gone.
  *
- * An item is accepted once the queue is responsible for keeping it. The accepted and settled counts
- * are lifetime totals that carry across epochs, so the number of missing items is accepted -
- * settled - the unsettled items that the rebuild finds. This file reads both counts from the
- * previous control file, and rebuild_scan.c combines them with the cursor. If the control file
- * belongs to the current boot, no power failure has occurred and every claimed item counts as
- * accepted.
+ * The queue counts the items that it has accepted and settled over its whole lifetime. The
+ * difference is the number of items that a rebuild should find in the segments, and any shortfall
+ * is the number of lost items. This file reads both counts from the previous control file, and
+ * rebuild_scan.c combines them with the cursor. If the control file belongs to the current boot, no
+ * power cut has occurred and every claimed item counts as accepted.
  *
  * I1. After a reboot, only items covered by a completed flush count as accepted. */
 #include "recovery/loss_bounds.h"

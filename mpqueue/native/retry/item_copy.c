@@ -3,8 +3,9 @@
  * The extension is the list of metadata entries in a frame. Every copy keeps the item's headers,
  * deduplication key, unknown entries and original identity. The rest depends on the target:
  * - A dead letter records the enqueue time, attempts, reason and failure history.
- * - A copy at the tail records the due time, attempts and failure history.
- * - A redriven item drops its attempts and history, unless it was parked.
+ * - A copy made by a requeue or compaction records the due time, attempts and failure history.
+ * - A dead letter that is redriven (moved back into its queue) starts with no attempts or failure
+ *   history. An item that park() stored in the dead-letter queue keeps both when it returns.
  *
  * I1. A copy put by mpq_item_copy_put is durable on success, under every durability policy. */
 #include "retry/item_copy.h"

@@ -270,7 +270,7 @@ mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
 {
     mpq_fail(error, MPQ_FLUSH_FAILED,
              "%s: flushing the cursor failed: %s. Recently acked items may be delivered again "
-             "after a power failure. Close the queue in every process, then open it again",
+             "after a power cut. Close the queue in every process, then open it again",
              queue->path, strerror(failed_errno));
     if (error != NULL)
         error->os_errno = failed_errno;

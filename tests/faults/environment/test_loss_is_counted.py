@@ -216,7 +216,7 @@ def _corrupt(files: list[Path], how: str) -> None:
 def test_corruption_without_a_reboot_counts_items_as_lost_not_torn(
     tmp_path: Path, repaired: bool, how: str, durability: str
 ) -> None:
-    """Only a power failure can tear unflushed items, and the boot ID has not changed."""
+    """Only a power cut can tear unflushed items, and the boot ID has not changed."""
     path = tmp_path / "spool"
     _corrupt(_put_and_kill(path, durability), how)
     report = mpqueue.repair(path, dry_run=True)

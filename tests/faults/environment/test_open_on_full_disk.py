@@ -16,7 +16,7 @@ import mpqueue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
 from mpqueue._model import layout
 from mpqueue._native import xxh64
-from mpqueue.reader.control import boot_id
+from mpqueue._util.linux import boot_id
 from rig import drain, run, tmpfs
 
 # In format 1, 100 items were put. One consumer acked items 1 to 90, 92 and 94. It and two more

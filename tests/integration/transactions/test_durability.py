@@ -1,4 +1,4 @@
-"""Inbox and Outbox reject database settings under which a power failure can undo a commit.
+"""Inbox and Outbox reject database settings under which a power cut can undo a commit.
 
 The tests cover every SQLite journal mode and synchronous level, and each relevant PostgreSQL
 setting.
@@ -37,7 +37,7 @@ def _check_durability(connection: Any, consumer: mpqueue.Consumer, strong: bool)
     """Return the settings that Inbox and Outbox report, checking that both reject weak ones."""
     if not strong:
         for make in (lambda: Inbox(connection, consumer), lambda: Outbox(connection)):
-            with pytest.raises(WeakDurability, match="in a power failure") as caught:
+            with pytest.raises(WeakDurability, match="in a power cut") as caught:
                 make()
             copy = pickle.loads(pickle.dumps(caught.value))
             assert (str(copy), copy.settings) == (str(caught.value), caught.value.settings)

@@ -272,7 +272,7 @@ def test_a_delayed_item_does_not_make_inbox_rows_accumulate(
 def test_inbox_rows_are_kept_if_the_checkpoint_fails(
     sqlite: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The acks are not durable, so the items could be redelivered after a power failure."""
+    """The acks are not durable, so the items could be redelivered after a power cut."""
 
     def fail(self: object) -> None:
         raise mpqueue.Poisoned(5, "no disk")

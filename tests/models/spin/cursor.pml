@@ -17,12 +17,12 @@
  *
  * The queue starts with items 0..SEQS-1. The window has WORDS words of PER bits, so it wraps around
  * with the default SEQS. The cursor writer thread runs only between settles, because it takes its
- * snapshot under the same mutex. POWER adds one power failure, which may tear any unsynced slot.
+ * snapshot under the same mutex. POWER adds one power cut, which may tear any unsynced slot.
  *
  * Verified properties:
  * - An unsettled item is never treated as settled, even after the window wraps around.
  * - A settled item is not redelivered after a kill.
- * - A settled item is not redelivered after a power failure if a later cursor write completed.
+ * - A settled item is not redelivered after a power cut if a later cursor write completed.
  * - The final count of settled items is exact unless the power failed.
  * - A settle never lowers the window start.
  * - Items that recovery may need are not reclaimed.
@@ -189,7 +189,7 @@ active proctype Consumer() KILLABLE {
 }
 
 #ifdef POWER
-/* A power failure kills the consumer. The next consumer starts from the cursor file. */
+/* A power cut kills the consumer. The next consumer starts from the cursor file. */
 active proctype Power() provided (kill_target == NO_TARGET) {
   byte i;
   if

@@ -16,7 +16,7 @@
  * The queue starts with items 0..SEQS-1, each in a segment of its own. Item 0 may be slow, in which
  * case it is settled only after the segments of all other items have been freed.
  *
- * There is at most one power failure. It leaves each mark with any value that the mark has had
+ * There is at most one power cut. It leaves each mark with any value that the mark has had
  * since it was last synced, and it can bring back freed files. One cursor slot may then be torn or
  * corrupt, even if it was synced.
  *
@@ -249,7 +249,7 @@ active proctype Consumer() KILLABLE {
   EXIT
 }
 
-/* A power failure kills the consumer. Recovery copies one valid slot to the other slot and to the
+/* A power cut kills the consumer. Recovery copies one valid slot to the other slot and to the
  * consumer record. */
 active proctype Power() provided (kill_target == NO_TARGET) {
   byte i, q;

@@ -224,7 +224,7 @@ def test_nonces_are_unique_across_processes_forks_threads_and_restored_copies(
         thread.join()
     found = _nonces(spool)
     assert len(found) == 1 + 2 * 41 + 200
-    # Simulate repeated power failures by recovering several copies of the same files.
+    # Simulate repeated power cuts by recovering several copies of the same files.
     seen = set(found)
     for cut in range(3):
         copy_of = tmp_path / f"cut{cut}"

@@ -595,7 +595,7 @@ def test_recovery_with_torn_items_is_logged_once(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Simulate a power failure that tears an unflushed item under durability="none"."""
+    """Simulate a power cut that tears an unflushed item under durability="none"."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
     code = """
         import os, signal, sys, mpqueue

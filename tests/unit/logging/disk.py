@@ -1,4 +1,4 @@
-"""Simulate a crash or power failure at a chosen system call of `mpqueue._sinks.rotating_file`.
+"""Simulate a crash or power cut at a chosen system call of `mpqueue._sinks.rotating_file`.
 
 A `Disk` replaces that module's `os`. It forwards every call to real files and counts the calls that
 modify or flush them. To simulate a kill, it raises `SimulatedCrash` before, during or after the
@@ -97,7 +97,7 @@ class Disk:
         return {name: (self.directory / name).stat().st_ino for name in os.listdir(self.directory)}
 
     def cut_power(self, rng: random.Random) -> None:
-        """Replace the files with a random state that a power failure could leave.
+        """Replace the files with a random state that a power cut could leave.
 
         With probability 0.3, every unflushed change is lost. The resulting state is durable.
         """

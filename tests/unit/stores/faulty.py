@@ -1,4 +1,4 @@
-"""A store that simulates a power failure at a chosen commit."""
+"""A store that simulates a power cut at a chosen commit."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ _GUARANTEES = {
     "sync": "flushed to disk before put returns",
     "group": "flushed to disk before put returns",
     "interval": "flushed to disk periodically",
-    "none": "safe from process crashes but not from power failures",
+    "none": "safe from process crashes but not from power cuts",
 }
 
 
@@ -68,7 +68,7 @@ def _disk(flush: float) -> str:
     if flush < _INSTANT_US:
         return (
             f"A flush takes {flush:.0f} us, which is suspiciously fast. Check that the disk "
-            "preserves flushed data during a power failure."
+            "preserves flushed data during a power cut."
         )
     return f"A flush takes {_time(flush)}, and every durable put must wait for one."
 

@@ -37,7 +37,7 @@ mpqueue doctor spool --json
 _LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "damage": ("error", "red")}
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
-    "tmpfs": "tmpfs is stored in memory, so a reboot or power failure loses all items",
+    "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
     "overlay": "segment files cannot be reused on overlayfs; put the queue on a mounted volume",
     "btrfs": "on btrfs, disable copy-on-write with `chattr +C DIR` before creating the queue",
 }

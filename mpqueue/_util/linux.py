@@ -1,0 +1,114 @@
+"""The Linux interfaces that the standard library does not wrap: /proc, OFD locks and system calls.
+
+The C core keeps its equivalents in native/base/linux.c.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
+_SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
+
+
+class Process(NamedTuple):
+    """Some fields of /proc/PID/stat. See proc_pid_stat(5)."""
+
+    state: str
+    """A letter such as "R" for running, "T" for stopped or "Z" for a zombie."""
+    group: int
+    start_time: int
+    """The time at which the process started, in clock ticks since the boot."""
+
+
+def process(pid: int) -> Process | None:
+    """Return the status of a process, or None if it cannot be read."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+        return Process(fields[0].decode(), int(fields[2]), int(fields[19]))
+    except (OSError, IndexError):
+        return None
+
+
+def processes() -> Iterator[Process]:
+    """Yield the status of every visible process."""
+    return filter(None, (process(int(path.name)) for path in Path("/proc").glob("[0-9]*")))
+
+
+def boot_id() -> str:
+    """Return the kernel's boot ID, or an empty string if it cannot be read."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""
+
+
+def descriptor_path(descriptor: int) -> str:
+    """Return the path of an open file."""
+    return os.readlink(f"/proc/self/fd/{descriptor}")
+
+
+def set_lock(descriptor: int, kind: int, start: int, length: int) -> None:
+    """Lock or unlock a range of bytes with an open file description (OFD) lock.
+
+    Args:
+        descriptor: An open file.
+        kind: `fcntl.F_RDLCK`, `fcntl.F_WRLCK` or `fcntl.F_UNLCK`.
+        start: The offset of the range.
+        length: The size of the range in bytes, or 0 for the rest of the file.
+
+    Raises:
+        BlockingIOError: A conflicting lock exists.
+    """
+    fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
+
+
+def is_locked(descriptor: int, byte: int) -> bool:
+    """Return whether another open file description has locked the byte at the given offset."""
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
+    kind: int = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_OFD_GETLK, query))[0]
+    return kind != fcntl.F_UNLCK
+
+
+def tee(source: int, target: int, size: int) -> int:
+    """Copy up to `size` bytes between two pipes without consuming them, and return their number.
+
+    Raises:
+        BlockingIOError: The source pipe is empty and still has a writer.
+    """
+    import ctypes
+
+    arguments = source, target, ctypes.c_size_t(size), os.SPLICE_F_NONBLOCK
+    copied: int = _libc().tee(*arguments)
+    if copied < 0:
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    return copied
+
+
+def thread_id() -> int:
+    """Return an ID of the operating system's thread, even if gevent has patched `threading`."""
+    return int(_libc().pthread_self())
+
+
+def drop_descriptor_table() -> bool:
+    """Give the calling thread its own, empty descriptor table. Return False before Linux 5.9."""
+    import ctypes
+
+    arguments = _SYS_CLOSE_RANGE, 0, 2**31 - 1, _CLOSE_RANGE_UNSHARE
+    return bool(_libc().syscall(*map(ctypes.c_long, arguments)) == 0)
+
+
+@functools.cache
+def _libc() -> Any:
+    import ctypes
+
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.pthread_self.restype = ctypes.c_void_p
+    libc.tee.restype = ctypes.c_ssize_t
+    return libc
