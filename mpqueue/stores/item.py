@@ -70,6 +70,10 @@ class StoreItem(Generic[T]):
         """The number of deliveries, including this one."""
 
     @property
+    def _encrypted(self) -> bool:
+        return self._consumer.queue._cipher is not None
+
+    @property
     def body(self) -> bytes:
         """The stored bytes."""
         return self._start().body

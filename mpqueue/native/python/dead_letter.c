@@ -39,13 +39,7 @@ static void record_reason(struct item_object *item, const char *text, Py_ssize_t
  * encryption key. */
 static bool may_quote(const struct role *role)
 {
-    static const char encrypts[] = "+aes";
-    const size_t tail = sizeof encrypts - 1;
-    struct mpq_options options;
-    mpq_options_get(role->handle->queue, &options);
-    const size_t length = strnlen(options.codec, sizeof options.codec);
-    return role->handle->cipher || length < tail ||
-           memcmp(options.codec + length - tail, encrypts, tail) != 0;
+    return role->handle->cipher || !handle_is_encrypted(role->handle);
 }
 
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)

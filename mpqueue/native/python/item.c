@@ -720,6 +720,7 @@ static PyGetSetDef item_attributes[] = {
      "A new dict containing the item's headers, which is empty if there are none.", NULL},
     {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the caller tried to nack, release, requeue or dead-letter the item.", NULL},
+    {"_encrypted", item_get_encrypted, NULL, "Whether the item's queue is encrypted.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
     {"settled", item_get_settled, NULL,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import ANY
 
 import pytest
@@ -122,6 +123,33 @@ def test_a_raw_destination_receives_the_stored_bytes(pair: Pair, spool: Path) ->
         item = _one(pair[0])
         pipeline.forward(item, raw, item.body)
         assert consumer.take(0).body == exact
+
+
+@pytest.mark.parametrize("source", ["raw", "keyed", "store"])
+def test_an_output_that_cannot_be_decrypted_is_refused(
+    pair: Pair, spool: Path, source: str
+) -> None:
+    aes, plain = Aes(keys={1: b"k" * 32}), pair[1].queue
+    pair[0].queue.put(b"plaintext")
+    with (
+        mpqueue.Queue(spool, codec=aes) as keyed,
+        mpqueue.Queue(spool, raw=True) as raw,
+        StoreQueue(MemoryStore(), codec=aes) as store,
+    ):
+        with _one(pair[0]) as item:
+            with pytest.raises(ValueError, match="raw=True would bypass"):
+                pipeline.forward(item, raw, item.body)
+            assert (item.settled, len(raw)) == (False, 0)
+        keyed.put(b"secret")
+        store.put(b"secret")
+        queues: dict[str, Any] = {"raw": raw, "keyed": keyed, "store": store}
+        with queues[source].consumer() as consumer:
+            item = _one(consumer)
+            with pytest.raises(ValueError, match="ciphertext"):
+                pipeline.forward(item, plain, item.body)
+            assert (item.settled, len(plain)) == (False, 0)
+            pipeline.forward(item, plain, b"derived")
+            assert len(plain) == 1
 
 
 def test_item_forwarded_twice_is_applied_once(pair: Pair, sqlite: Backend) -> None:
