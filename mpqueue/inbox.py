@@ -191,12 +191,12 @@ class Inbox:
                     yield (pending := _WatchedList(fresh.values()))
                 if 0 < pending.reached < len(pending):
                     raise UnsettledItem(
-                        f"the loop over once_many() ended after {pending.reached} of its "
-                        f"{len(pending)} items, so the transaction was rolled back and the items "
-                        "stay queued; finish the loop before leaving the block"
+                        f"the loop over once_many() ended at item {pending.reached} of "
+                        f"{len(pending)}, so the transaction was rolled back and the items stay "
+                        "queued; finish the loop before leaving the block"
                     )
         except BaseException:
-            # Settle the items as an ExitStack does, so that one bad item is told from the others.
+            # An ExitStack records a shared failure, so each item is retried alone in the end.
             with contextlib.ExitStack() as stack:
                 for item in held:
                     stack.push(item)

@@ -24,6 +24,8 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from mpqueue._util import linux
+
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _FILE = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
@@ -65,7 +67,7 @@ def compressed_file() -> str:
     found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
     for file in found:
         with contextlib.suppress(AttributeError, OSError):  # It may write to memory.
-            return os.readlink(f"/proc/self/fd/{file.fileno()}")
+            return linux.descriptor_path(file.fileno())
     return ""
 
 

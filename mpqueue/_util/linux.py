@@ -49,6 +49,28 @@ def boot_id() -> str:
         return ""
 
 
+def filesystem(path: Path) -> str:
+    """Return the type of the filesystem that contains `path`, or "unknown"."""
+    try:
+        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    except OSError:
+        return "unknown"
+    device = path.stat().st_dev
+    wanted = f"{os.major(device)}:{os.minor(device)}"
+    best, kind = -1, "unknown"
+    for line in mounts:
+        left, _, right = line.partition(" - ")
+        fields = left.split()
+        point = fields[4].replace("\\040", " ")
+        inside = point == "/" or f"{path}/".startswith(point + "/")
+        # Prefer a mount with the same device number. Subvolumes and overlays may have no such
+        # mount, so fall back to the longest mount point.
+        score = len(point) + (1 << 16) * (fields[2] == wanted)
+        if inside and score > best:
+            best, kind = score, right.split()[0]
+    return kind
+
+
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(f"/proc/self/fd/{descriptor}")

@@ -66,7 +66,7 @@ static void item_dropped(struct item_object *item)
         Py_XDECREF(result);
     }
     PyErr_NormalizeException(&type, &value, &traceback);
-    const bool failed = item->started && !is_shutdown(value);
+    const bool failed = item->started && item_in_flight(item) && !is_shutdown(value);
     if (item_abandon(item, failed ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE) && !reported &&
         PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                          "%s: an item was dropped without ack or nack and will be delivered again; "

@@ -129,3 +129,10 @@ def test_the_binding_uses_only_the_public_api() -> None:
 
 def test_linux_specific_code_is_in_the_base_layer() -> None:
     assert {path.parts[0] for path in FILES if LINUX_ONLY.search(_code(path))} == {"base"}
+
+
+def test_the_package_reads_proc_and_takes_ofd_locks_in_one_module() -> None:
+    pattern = re.compile(r'"/proc\b|\bF_OFD_|\bCDLL\b')
+    users = {path.name for path in NATIVE.parent.rglob("*.py") if pattern.search(path.read_text())}
+    # The reaper is a script that runs without importing mpqueue.
+    assert users == {"linux.py", "process_reaper.py"}

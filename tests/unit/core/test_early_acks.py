@@ -93,7 +93,7 @@ def test_an_inbox_does_not_ack_items_that_its_loop_never_reached(
         db.execute("PRAGMA journal_mode=WAL")
         inbox = Inbox(db, c)
         with (
-            pytest.raises(mpqueue.UnsettledItem, match="after 2 of its 3 items"),
+            pytest.raises(mpqueue.UnsettledItem, match="at item 2 of 3"),
             inbox.once_many(c.reserve_many(3)) as fresh,
         ):
             for item in fresh:

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
+from mpqueue._util.linux import filesystem
 from mpqueue.cli.commands.bench import report
-from mpqueue.cli.commands.doctor import filesystem
 from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
 
 EXAMPLES = """\

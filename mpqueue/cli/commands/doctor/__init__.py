@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
-from pathlib import Path
 from typing import NamedTuple
 
 from rich.table import Column, Table
@@ -19,6 +18,7 @@ from rich.text import Text
 from mpqueue._core import semaphore
 from mpqueue._model import layout, sizing
 from mpqueue._util.display import human_time, item_name
+from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.monitor import render
@@ -193,28 +193,6 @@ def _location(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "allocation", text)
     else:
         yield Advice("ok", "allocation", "the existing segment files are fully allocated")
-
-
-def filesystem(path: Path) -> str:
-    """Return the type of the filesystem that contains `path`, or "unknown"."""
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    except OSError:
-        return "unknown"
-    device = path.stat().st_dev
-    wanted = f"{os.major(device)}:{os.minor(device)}"
-    best, kind = -1, "unknown"
-    for line in mounts:
-        left, _, right = line.partition(" - ")
-        fields = left.split()
-        point = fields[4].replace("\\040", " ")
-        inside = point == "/" or f"{path}/".startswith(point + "/")
-        # Prefer a mount with the same device number. Subvolumes and overlays may have no such
-        # mount, so fall back to the longest mount point.
-        score = len(point) + (1 << 16) * (fields[2] == wanted)
-        if inside and score > best:
-            best, kind = score, right.split()[0]
-    return kind
 
 
 def _semaphore(view: Inspection) -> Iterator[Advice]:

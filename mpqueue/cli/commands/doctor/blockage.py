@@ -17,7 +17,7 @@ from typing import Any
 
 from mpqueue._model import layout, sizing
 from mpqueue._model.stats import Stats
-from mpqueue._util import descriptors
+from mpqueue._util import descriptors, linux
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import space
 from mpqueue.cli.support import output
@@ -333,8 +333,5 @@ def _state(pid: int, start_time: int) -> str:
 
     `pid` may come from another PID namespace, so `start_time` confirms that it is the same process.
     """
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        return fields[0] if int(fields[19]) == start_time else "unknown"
-    except (OSError, IndexError):
-        return "unknown"
+    found = linux.process(pid)
+    return found.state if found and found.start_time == start_time else "unknown"
