@@ -196,7 +196,8 @@ class Inbox:
                         "queued; finish the loop before leaving the block"
                     )
         except BaseException:
-            # An ExitStack records a shared failure, so each item is retried alone in the end.
+            # Settle the items through an ExitStack. The queue then treats the exception as one that
+            # any of them may have caused, and retries an item alone before dead-lettering it.
             with contextlib.ExitStack() as stack:
                 for item in held:
                     stack.push(item)
@@ -237,8 +238,9 @@ class Inbox:
         return self._consumer.queue._files_uuid, identity(item)
 
     def _insert_marker(self, item: Item[Any]) -> bool:
-        # Ids are reused after the queue's files are rolled back. A marker is never older than its
-        # item, so an older marker is from an earlier item with this id. Replace it.
+        # Item IDs are reused if the queue's files are restored to an earlier state. A marker is
+        # never older than its item, so an older marker is from an earlier item with this id.
+        # Replace it.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
             f"INSERT INTO {self._table} AS mark (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
@@ -304,12 +306,14 @@ class Inbox:
             TransactionError: The connection is in a transaction.
             MpqueueError: `consumer.checkpoint()` failed.
         """
-        # Read the floor first, so that the checkpoint is guaranteed to cover it.
+        # Read the floor (the lowest unsettled sequence number) before the checkpoint, so that the
+        # checkpoint makes every ack below the floor durable.
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
-        # A marker is deleted once the floor reaches its `settled_below`. One slow item can stop the
-        # floor for a long time, so the markers of items that cannot have a copy get the value 0.
+        # A marker is deleted once the floor reaches its `settled_below`. One slow item can keep the
+        # floor from advancing for a long time. If the queue cannot contain a copy of an item, set
+        # `settled_below` to 0, so that its marker is deleted at once.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked

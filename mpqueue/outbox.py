@@ -203,9 +203,9 @@ class Outbox:
             )
             return f"""CAST('{{"op":"{operation}","table":"{table}"{fields}}}' AS {body_type})"""
 
-        # By default, REPLACE fires no delete triggers. The rows that conflict with a write are
-        # therefore saved before it, and reported after it if they are gone or overwritten.
-        # A WITHOUT ROWID table identifies its rows by the primary key.
+        # By default, REPLACE fires no delete triggers. A BEFORE trigger therefore saves the rows
+        # that conflict with a write, and an AFTER trigger reports those that the write deleted or
+        # overwrote. A WITHOUT ROWID table identifies its rows by the primary key.
         primary = self._database.read(f'PRAGMA main.index_info("{table}")')
         key = [_database.identifier(_database.text(row[2])) for row in primary] or ["_rowid_"]
         saved = f'"{prefix}_conflicts"'

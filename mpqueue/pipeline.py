@@ -117,7 +117,8 @@ def put(
     destination = queue._files_uuid
     source = identity(item)
     if source != item.headers.get(ONCE_ID):
-        # The time distinguishes items that share an id because the queue's files were rolled back.
+        # Add the time of the put, because item IDs are reused if the queue's files are restored to
+        # an earlier state.
         source += f"@{item.enqueued_at:.3f}"
     route = json.dumps([source, destination, part]).encode()
     key = hashlib.sha256(route).hexdigest()[:32]

@@ -346,8 +346,9 @@ class _Snapshot:
             "held_items": acks.held_items,
             "settled_marks": acks.settled_marks,
             "window": 8 * len(bitmap),
-            # Recovery uses this count to report missing items as lost. Set it only if segments are
-            # missing, because items acked during the snapshot would also be reported.
+            # When the copy is first opened, recovery compares this count with the items that it
+            # finds, and reports the difference as lost. Set the count only if segments are missing,
+            # because items acked during the snapshot would also be reported.
             "durable_items": self._claimed if self._segments_missing else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})

@@ -444,7 +444,7 @@ class _Pass:
                 size = 1  # Move the rest of the batch singly, to find the items that do not fit.
                 continue
             self.done += number
-            del items[: number or 1]  # Zero means that the first item was corrupt.
+            del items[: number or 1]  # If no item was moved, the first one was corrupt, so skip it.
 
     def release(self) -> None:
         """Leave the unprocessed items queued without counting a delivery attempt."""

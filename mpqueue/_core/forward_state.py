@@ -37,7 +37,8 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
 
-_REWRITE_BYTES = 1 << 16  # The journal may grow by this much plus its own size between rewrites.
+# The journal is rewritten when it exceeds twice its size after the last rewrite by this many bytes.
+_REWRITE_BYTES = 1 << 16
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
@@ -60,7 +61,8 @@ class StateFile:
     Attributes:
         state: The current state. Changes take effect on disk at the next `save()`.
         ledger: The current ledger. Change its contents only through `apply()`.
-        base: The current base. Change it only through `rebase()`.
+        base: The records that count as sent although the sink does not store them under this
+            queue's UUID. Change it only through `rebase()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
     """
@@ -82,9 +84,11 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:
-            self.rebase(Base())  # The base may be stale. Without it, more is resent, never less.
+            # The saved base may be out of date, so clear it. This can make the forwarder resend
+            # more records, but cannot make it skip any.
+            self.rebase(Base())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
-        self._behind = False  # The disk had no space for a change.
+        self._behind = False  # Whether the file lacks a change because the disk was full.
         self._synced = time.monotonic()
         self._changed = False
         self._name_synced = False
@@ -111,7 +115,7 @@ class StateFile:
         self.ledger.apply(change)
 
     def rebase(self, base: Base) -> None:
-        """Change the base. The next `save()` commits the change together with the state."""
+        """Replace the `base` attribute. The next `save()` commits it together with the state."""
         if base != self.base:
             self._pending.append(_base_entry(base))
             self.base = base

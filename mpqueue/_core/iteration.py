@@ -170,7 +170,9 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            if not isolating:  # A wait for a suspect is limited by the core instead.
+            # This timeout applies only to an unfinished put. If the pass is waiting because an item
+            # is being retried alone, the consumer enforces its own time limit.
+            if not isolating:
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:
                     return None
@@ -231,8 +233,8 @@ class IterationMixin(Generic[T]):
         Each item is delivered at most once, even if it is nacked. Items put after this call are
         left in the queue, as are items that are in flight when the pass reaches them. Items that
         become due during the pass may be left too. The pass waits up to one second for a producer
-        that is in the middle of a put, and for a limited time for each suspect that is retried in
-        isolation.
+        that is in the middle of a put, and for a limited time for each item that must be retried
+        with no other item in flight.
 
         Args:
             ack: See follow().

@@ -382,9 +382,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def full(self) -> bool:
         """Return whether `capacity`, `max_bytes`, `max_segments` or the disk leaves no space.
 
-        The result is only advisory. It assumes an item of the average size of the unacked items.
-        For `max_segments`, it assumes the average size of all items put, if that is larger. It
-        also uses that size for the disk if the queue is empty.
+        The result is only advisory, because the size of the next item has to be estimated. The
+        estimate is the average size of the unacked items. The average size of all items ever put is
+        used instead in two cases: for the `max_segments` limit if that average is larger, and for
+        the free disk space if the queue is empty.
         """
         now, options = self._stats(), self.options
         free, backlog, depth = now["free_bytes"], now["backlog_bytes"], now["depth"]

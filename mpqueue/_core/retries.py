@@ -1,4 +1,7 @@
-"""Refuse a put that retries an item but would be discarded as its duplicate.
+"""Reject a put that would be discarded as a duplicate of the item being processed.
+
+An application may try to retry an item by putting it again with the same deduplication key or
+`once-id` header. The copy would be discarded, so the retry would never happen.
 
 native/python/put_retry.c states the rules and applies them to `Queue`. This module has the parts
 that an inbox and `StoreQueue` need.

@@ -139,10 +139,11 @@ def _require_unused(path: Path) -> None:
 
 
 def _shorten_control(directory: Path) -> None:
-    """Free the space for `meta` at the end of the control file, if that is possible.
+    """Truncate the control file, if possible, to free disk space for a new `meta` file.
 
-    The repair reads only the header of that file and then rebuilds it. Unlike this module, the
-    rebuild can tell which segments are unused, and deletes them to regain the space.
+    This is safe because the repair that follows reads only the header of the control file and then
+    rebuilds it. To get the space for that, the rebuild deletes unused segments. This module cannot
+    do the same, because it cannot tell which segments are unused.
     """
     with contextlib.suppress(FileNotFoundError):
         control = (directory / "control").lstat()

@@ -22,8 +22,9 @@ class Stall:
     """Watches a full queue for progress during one wait for space.
 
     Progress means that the backlog is smaller than at any earlier time in this wait, or that the
-    oldest item was settled and is older than the wait. Items that merely pass through the remaining
-    space are not progress, because they could do so forever without making room.
+    consumer has settled the oldest of the items that were put before the wait began. Other items
+    may be put and consumed in the remaining space. That is not progress, because it could continue
+    forever without making room for the waiting put.
 
     Args:
         queue: The full queue.
@@ -41,7 +42,7 @@ class Stall:
     def cause(self) -> str | None:
         """Return the reason to give up, or None to keep waiting. Call this after each refusal."""
         stats, now = self._queue.stats(), time.monotonic()
-        removed = stats.items_settled - stats.items_moved  # A move frees no space.
+        removed = stats.items_settled - stats.items_moved  # Moving an item frees no space.
         if self._first_new_seq is None:
             self._first_new_seq = stats.next_seq
         remaining = stats.depth, stats.backlog_bytes, max(0, self._first_new_seq - stats.floor)

@@ -34,8 +34,9 @@ class Verdict(enum.IntEnum):
     PLAIN = 0  # The item is finished, and later calls from the same function need no check.
     FINISHED = 1  # The item is finished.
     INTERRUPTED = 2  # The call can be reached only by catching one of _INTERRUPTS.
-    MAY_BE_INTERRUPTED = 3  # A caught KeyboardInterrupt reaches the same call as finished work.
-    YIELDS = 4  # The function can pass the value on before it reaches the call.
+    # The same call runs both after finished work and after a caught KeyboardInterrupt.
+    MAY_BE_INTERRUPTED = 3
+    YIELDS = 4  # The function can yield or return the value to its caller before task_done().
 
 
 _PROBLEMS = {
@@ -77,7 +78,8 @@ class TaskFlow:
                 continue
             verdict = _judge(code, self._gets.get(code, frozenset()), frame.f_lasti)
             if verdict is Verdict.YIELDS:
-                # A context manager is resumed only when its caller's block has ended.
+                # A generator that implements a context manager may yield, because it is resumed
+                # only after its caller's `with` block has ended.
                 harmless = any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2])
             else:  # Only the main thread receives KeyboardInterrupt.
                 elsewhere = threading.current_thread() is not threading.main_thread()
@@ -91,10 +93,14 @@ class TaskFlow:
 
 @lru_cache(maxsize=256)
 def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
-    """Judge the task_done() call that the instruction at `offset` makes, directly or not."""
+    """Classify a task_done() call by the paths that lead to it in the bytecode of `code`.
+
+    The instruction at `offset` calls task_done(), directly or through other functions. `known_gets`
+    has the offsets of the instructions that have called get().
+    """
     flow = ControlFlow(code)
     done, gets = flow.at(offset), {flow.at(each) for each in known_gets}
-    if done in gets:  # get() and task_done() ran within the same call from this function.
+    if done in gets:  # This function made one call that ran both get() and task_done().
         return Verdict.PLAIN
     if code.co_name in _NEXT:
         return Verdict.YIELDS if gets and done < min(gets) else Verdict.FINISHED
@@ -119,7 +125,8 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     if done in interrupted:
         if done not in flow.reachable({0, *flow.handlers}, caught):
             return Verdict.INTERRUPTED
-        # Refuse only a clause that is certain to continue. Any call in it may exit instead.
+        # Report an `except KeyboardInterrupt` clause only if it can reach task_done() without
+        # calling a function, because any function might exit the program.
         calls = {at for at, each in flow.instructions.items() if each.opname.startswith("CALL")}
         if done in flow.reachable(flow.except_clauses({"KeyboardInterrupt"}), calls | copies):
             return Verdict.MAY_BE_INTERRUPTED

@@ -191,7 +191,8 @@ class Tasks(FastTasks):
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        # None, or the value of `delivered + finished` and the time when the current stall began.
+        # While unacked items block a caller, the value of `delivered + finished` and the time since
+        # which it has not changed. Otherwise None.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -202,7 +203,9 @@ class Tasks(FastTasks):
         # and reported as dropped.
         try:
             if self.ended_by_ctrl_c:
-                with suppress(KeyboardInterrupt), self.consumer:  # This counts no attempt.
+                # Close the consumer as Ctrl-C would, so that the items in flight are not charged a
+                # delivery attempt.
+                with suppress(KeyboardInterrupt), self.consumer:
                     raise KeyboardInterrupt
             elif not self.consumer.closed:
                 self.consumer.close()
@@ -280,7 +283,9 @@ class Tasks(FastTasks):
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
-            self._count += 1  # This comes first, so that no signal handler reopens the fast path.
+            # Increment the count first. While it is nonzero, a signal handler that calls get() or
+            # task_done() cannot enable the fast path again.
+            self._count += 1
             self._merge_fast_path()
             thread = get_ident()
             self._workers[thread] = self.delivered = number = self.delivered + 1
@@ -302,8 +307,9 @@ class Tasks(FastTasks):
         caller must hold the lock, and must have called _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
-        # Keep an executor's thread on the general path, because its next task_done() may be for a
-        # coroutine that has failed.
+        # Do not use the fast path if an executor's thread calls task_done() for a coroutine, unless
+        # the same function also called get(). The next such call may be for a coroutine that has
+        # failed, which only the Python code can detect.
         if self._interrupted or (stack.awaited and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
@@ -644,29 +650,40 @@ class Tasks(FastTasks):
         if prolonged or (noticeable and suspect):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # Expect no further ack unless task_done() has been called before by a thread that did not
-        # get the item. If the caller's timeout expires while ready items are withheld, raise
+        # No other thread is known to be working on the items. An ack can still be expected only if
+        # the application has previously called get() and task_done() for an item in different
+        # threads. If the caller's timeout expires while ready items are withheld, raise
         # UnfinishedTasks at once, because Empty would wrongly report that no item is ready.
         abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))
 
     def _suspect(self) -> bool:
-        """Return whether some tracked items may be finished although they are not acked."""
+        """Return whether finished items may still be unacked.
+
+        This is the case if acks are deferred or if task_done() has never been called.
+        """
         return bool(self.deferred or not self.finished)
 
     def _at_limit(self) -> bool:
-        # With leases, an application may leave a failed item to expire instead of finishing it.
+        # With leases, an application may omit task_done() for a failed item and let its lease
+        # expire. Such items do not make get() stop at UNACKED_MAX.
         if self._count < UNACKED_MAX or (self._lease < math.inf and not self._suspect()):
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
 
     def _may_have_slow_job(self) -> bool:
-        """Return whether a running job, rather than a missing call, may be deferring the acks."""
+        """Return whether the acks may be deferred because a job is still running.
+
+        If not, the likely cause is that the application omitted a task_done() call.
+        """
         return self._handed_off or self._others_working(since=self.delivered - UNACKED_MAX // 2)
 
     def _others_working(self, since: float = math.inf) -> bool:
-        """Return whether another thread is busy with an item from delivery `since` or earlier."""
+        """Return whether another live thread got an item and has not called get() again.
+
+        Only items whose delivery number is at most `since` are considered.
+        """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
         others.discard(get_ident())
         return any(thread.ident in others for thread in threading.enumerate())

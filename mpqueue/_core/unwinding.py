@@ -29,10 +29,11 @@ class Unwinding(NamedTuple):
     notes: dict[str, Any]  # Shared by all calls that are made during the same exception.
 
     def count(self, step: int) -> bool:
-        """Count a get() (+1) or task_done() (-1), and return whether the exception ended its work.
+        """Count a get() (+1) or task_done() (-1) that is called during this exception.
 
-        An exception handler may get and finish items itself, for example to drain the queue. The
-        result is True only for a task_done() that matches no get() during the same exception.
+        Return True for a task_done() whose item was received before the exception, and whose work
+        the exception therefore ended. An exception handler may also get and finish items itself,
+        for example to drain the queue. The result is False for those calls.
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -94,7 +95,7 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
 
 
 def interruption() -> Unwinding:
-    """Describe a cancellation or a Ctrl-C whose exception object is not available."""
+    """Return an `Unwinding` for a cancellation or Ctrl-C whose exception object is unavailable."""
     return Unwinding(BaseException, get_ident(), {})
 
 

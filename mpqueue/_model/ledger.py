@@ -49,7 +49,7 @@ class Kind(enum.IntEnum):
     SENT = 0
     """Every position was sent."""
     PRESUMED = 1
-    """A power cut erased the details. Each item was sent unless it was settled in another way."""
+    """A power cut erased this part of the ledger. Its unsettled items are presumed to be sent."""
     SUMMARY = 2
     """Some of the positions were sent, but it is not known which."""
 
@@ -78,15 +78,17 @@ class Change(NamedTuple):
     until: Position
     spans: Sequence[Span] = ()
     lost: int = 0
-    """The number of confirmed records that the change gives up."""
+    """The number of confirmed records that the change counts as permanently lost."""
     exact: bool = True
     """False if `lost` is only an upper bound."""
 
 
 class Base(NamedTuple):
-    """The records up to `position`, which the sink does not store under this queue's UUID.
+    """Records that count as sent although the sink does not store them under this queue's UUID.
 
-    The position serves as the sink offset while the sink has no record from this queue.
+    These are the records up to `position`. They were sent by the queue from which this one was
+    restored, or to another destination. Until the sink has a record from this queue, `position` is
+    used as the sink offset.
     """
 
     position: Position = 0
@@ -94,7 +96,7 @@ class Base(NamedTuple):
     """The UUID under which the original of a restored queue sent the records, or "" if they went
     to another destination and the operator chose to skip them."""
     receipt: int = 0
-    """The receipt of the last of these records."""
+    """The position that the sink's server assigned to the last of these records."""
 
 
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:
@@ -131,11 +133,11 @@ class Ledger:
         return found[0].kind if found else None
 
     def was_sent(self, position: Position) -> bool:
-        """Return whether the unsettled item at `position` is known to have been sent."""
+        """Return whether the unsettled item at `position` was sent, or is presumed sent."""
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
     def explains(self, position: Position) -> bool:
-        """Return whether the records sent from this queue can account for a sink offset."""
+        """Return whether a sink offset could result from the records that this queue has sent."""
         return position <= self.confirmed or self.kind_at(position) is not None
 
     def between(self, after: Position, until: Position) -> list[Span]:
@@ -154,8 +156,8 @@ class Ledger:
     def offer(self, spans: Sequence[Span]) -> Change:
         """Return the change that must be applied before the records in `spans` are sent.
 
-        The change also removes earlier records that the sink lacks, because the sink cannot store
-        them after these.
+        The change also removes from the ledger any earlier records that the sink lacks. The sink
+        stores records in order, so it cannot accept those once it has the ones in `spans`.
         """
         return self._replace_missing(spans[-1].last, spans)
 
@@ -169,7 +171,11 @@ class Ledger:
         return Change(after, until, (), _count(missing), all(s.kind == Kind.SENT for s in missing))
 
     def apply(self, change: Change) -> None:
-        """Apply a change. `confirmed` drops to the sink offset if no missing record remains."""
+        """Apply a change to the ledger.
+
+        If the change removes the last record that the sink had confirmed and then lost, `confirmed`
+        is lowered to the sink offset.
+        """
         after, until = change.after, change.until
         if after < until:
             # Include the neighbors, so that adjacent spans are joined.

@@ -179,7 +179,8 @@ class Deliveries:
         # If this attempt reaches the queue's own max_attempts, the nack dead-letters the item and
         # keeps its failure history.
         delay = 0.0 if last else self._delays(item)[0]
-        # The move happens during a later reserve, and the queue logs a warning if it fails.
+        # The queue moves the item to the dead-letter queue during a later reserve, and logs a
+        # warning if that fails.
         outcome = "moving it to the dead-letter queue" if last else _retrying(delay)
         self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
         self.begin([item])

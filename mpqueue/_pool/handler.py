@@ -187,12 +187,17 @@ class _Caller:
     _runner: asyncio.Runner | None = None
 
     def finish(self, result: object) -> None:
-        """Wait for `result` if it stands for unfinished work, and raise that work's exception."""
+        """Wait for `result` if it is an awaitable, a future or an `AsyncResult`.
+
+        An exception from that work propagates. A generator raises TypeError.
+        """
         if inspect.isawaitable(result):
             import asyncio
 
             self._runner = self._runner or asyncio.Runner()
-            self.finish(self._runner.run(_await(result)))  # A wrapper may omit its `await`.
+            # Check the awaited result too, because an async wrapper may return a coroutine without
+            # awaiting it.
+            self.finish(self._runner.run(_await(result)))
         elif isinstance(result, Future):
             self.finish(result.result())
         elif (pool := sys.modules.get("multiprocessing.pool")) and isinstance(

@@ -114,8 +114,9 @@ class OpenFiles:
         """Detect a failure to write out `file` if it is discarded without being closed.
 
         Python closes such a file, but ignores any error. Just before that, it calls the raw file's
-        `_dealloc_warn()` to issue a ResourceWarning. Replacing that method needs no reference to
-        the file, so the file is still closed at the same moment.
+        `_dealloc_warn()` to issue a ResourceWarning. This method replaces `_dealloc_warn()` with a
+        hook that arranges for the errors to be recorded. The hook holds no reference to the file,
+        so it does not delay the file's garbage collection.
         """
         if (raw := _raw_of(file)) is not None:
             raw._dealloc_warn = self._before_implicit_close

@@ -110,7 +110,7 @@ class Scheduler(Supervisor):
     def dispatch(self) -> bool:
         idle = [worker for worker in self._workers if worker.idle]
         while idle and not (self.stopping or self.shutdown.requested):
-            # Share a short backlog among all idle workers.
+            # Limit the batch size so that a small backlog is divided among all idle workers.
             share = math.ceil(len(self.queue) / len(idle))
             size = int(max(1, min(self._batch_size, share, idle[-1].tasks_left)))
             items = self.deliveries.reserve(size, BATCH_BYTES)

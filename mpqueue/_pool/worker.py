@@ -109,7 +109,10 @@ class Worker(Child):
         self.channel.send_tokens(QUIT)
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process group, or to a process that has yet to create its group."""
+        """Send a signal to the worker's process group and to the worker itself.
+
+        The second signal reaches a worker that has not created its process group yet.
+        """
         super().signal(number)
         if not self.has_exited():
             with contextlib.suppress(ProcessLookupError):

@@ -4,8 +4,9 @@ I1  An offset is the (epoch, sequence number) of the frame that currently stores
     are unique. A moved item keeps its id but gets a new offset.
 I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed items are delivered
     out of order, so it moves them to the tail of the queue, where they get new offsets.
-I3  A rejected item stays in the queue until there is space for its dead letter, and later items
-    overtake it. `Sequencer.in_order` never returns it, because it would be acked as already sent.
+I3  An item that the sink rejects stays in the queue until there is space for its dead letter, and
+    later items overtake it. `Sequencer.in_order` never returns that item again. Its offset may be
+    below the sink offset by then, so the caller would ack it as if it had been sent.
 I4  Any other item that was overtaken without being sent is moved to the tail too. An item can be in
     that state after a power cut has undone its ack.
 """
@@ -80,7 +81,8 @@ class Sequencer:
     ) -> None:
         """Take over a consumer that has not reserved any item yet.
 
-        `was_sent` is asked about each item that is not above the sink offset and not delayed.
+        `was_sent(offset)` must return whether the item with that offset was sent to the sink. It is
+        called for each item that is not delayed and whose offset is at or below the sink offset.
         """
         consumer._keep_order()
         self._consumer = consumer
@@ -103,7 +105,8 @@ class Sequencer:
         """Return the reserved items that can be sent now without breaking the offset order.
 
         Each other item is moved to the end of the queue, or dead-lettered if it was rejected
-        earlier. If there is no space for that, it is postponed.
+        earlier. If there is no space for that, the item is postponed, which means that it returns
+        to the queue with a short delay.
         """
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
@@ -118,8 +121,8 @@ class Sequencer:
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
         if _is_delayed(item) or (offset <= self._last and not self._was_sent(offset)):
-            # Move a delayed item even if no later item has overtaken it. After a crash, the sink's
-            # offset would not show whether it was sent or overtaken.
+            # Move a delayed item even if no later item has overtaken it. If it stayed in place, the
+            # sink offset would not show after a crash whether it had been sent or overtaken.
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:

@@ -49,7 +49,9 @@ Position = tuple[int, int]
 SLOT = sector_record.SIZE
 _TAIL = 64
 _CHUNK = 1 << 16
-_LOCK_WAIT_S = 5.0  # A killed process may release this lock slightly after its consumer role.
+# A killed writer may release the lock on the checkpoint file slightly later than it releases the
+# queue's consumer role, so the next writer waits this long for the lock.
+_LOCK_WAIT_S = 5.0
 
 
 class Checkpoint(NamedTuple):
@@ -202,7 +204,9 @@ class RotatingFile:
                 return
         last = self._position
         self._follow()
-        if self._position != last:  # Appending would hide the missing entries.
+        # _follow() found that the file has lost its last entries. Appending later entries now would
+        # hide that loss.
+        if self._position != last:
             raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
         lines: list[bytes] = []
         size = self._size
@@ -391,7 +395,8 @@ class RotatingFile:
                 self._warn(f"{self.path}: the file was written from another queue, {saved.queue}")
         if not self._resuming:
             self._open()
-        # Replace both slots durably, so that neither carries the previous run's `synced` flag.
+        # Overwrite and flush both checkpoint slots. Each slot records whether batches are flushed
+        # (`synced`), and the previous run may have used a different setting.
         self._write_checkpoint()
         self._write_checkpoint()
         os.fdatasync(self._sidecar.fileno())

@@ -1,7 +1,7 @@
 """Decide whether the exception that ends a `with item:` block may have come from another item.
 
-Such a failure counts as an attempt, but the item is retried in isolation before it can become a
-dead letter.
+Such a failure counts as a delivery attempt. If it was the item's last attempt, the item is retried
+with no other item in flight before it can become a dead letter.
 """
 
 from __future__ import annotations

@@ -35,7 +35,11 @@ class Stack:
 
 
 def capture(depth: int) -> Stack:
-    """Return the stack without its innermost `depth` frames and the adjacent ones in the core."""
+    """Return the current call stack, extended with any coroutines that await this thread.
+
+    The innermost `depth` frames are omitted, as are the frames of `mpqueue._core` that directly
+    called them.
+    """
     frame = sys._getframe(depth).f_back
     while frame is not None and frame.f_globals.get("__package__") == "mpqueue._core":
         frame = frame.f_back
@@ -43,7 +47,8 @@ def capture(depth: int) -> Stack:
     while frame is not None:
         frames.append(frame)
         frame = frame.f_back
-    # An executor's thread has four frames below the submitted function's caller.
+    # In an executor's thread, the fifth frame from the outermost one is _WorkItem.run(), which
+    # calls the submitted function.
     if len(frames) < 5 or frames[-5].f_code.co_qualname != "_WorkItem.run":
         return Stack(frames, False, None)
     future = frames[-5].f_locals["self"].future
@@ -64,7 +69,8 @@ def capture(depth: int) -> Stack:
             frame, link = link.ag_frame, link.ag_await
         if frame is not None:
             frames.insert(end, frame)
-    # Keep the first result, because a later failure of the task does not interrupt this thread.
+    # Store the task's exception state on the first call and reuse it afterward, because a later
+    # failure of the task does not interrupt the work in this thread.
     return Stack(frames, task is not None, vars(future).setdefault("_mpqueue_error", error))
 
 

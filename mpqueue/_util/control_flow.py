@@ -58,7 +58,7 @@ class ControlFlow:
         return {each.offset for each in same if each.opname == this.opname}
 
     def yields_constant(self, resume: int) -> bool:
-        """Return whether the `yield` before the RESUME instruction at `resume` has a constant."""
+        """Return whether the `yield` before the RESUME at offset `resume` yields a constant."""
         before = (self.instructions[each] for each in reversed(self._offsets) if each < resume)
         for each in before:
             if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):

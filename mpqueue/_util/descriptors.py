@@ -64,7 +64,9 @@ def inherit_access(fd: int, model: os.stat_result) -> None:
     """Give a new file the owner, group and mode of `model`. The owner always gets write access."""
     inherit_owner(fd, model)
     mode = model.st_mode & 0o666 | 0o600
-    if os.fstat(fd).st_gid != model.st_gid:  # Limit a different group to the bits for others.
+    # If the file has a different group than `model`, give that group no more permissions than other
+    # users have.
+    if os.fstat(fd).st_gid != model.st_gid:
         mode &= ~0o070 | mode << 3
     with contextlib.suppress(PermissionError):  # Some filesystems have fixed permissions.
         os.fchmod(fd, mode)

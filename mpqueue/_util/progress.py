@@ -11,6 +11,9 @@ listener: ContextVar[Listener | None] = ContextVar("listener", default=None)
 
 
 def report(activity: str, done: float, total: float | None = None) -> None:
-    """Report `done` out of `total` in any unit. Without a total, `done` is a number of items."""
+    """Report that `done` out of `total` units of work are complete.
+
+    Any unit may be used. If `total` is None, `done` must be a number of items.
+    """
     if (notify := listener.get()) is not None:
         notify(activity, done, total)

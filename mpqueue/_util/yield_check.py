@@ -64,7 +64,8 @@ def _block_yields(code: CodeType, offset: int) -> bool | None:
         return []
 
     body = next(each for each in bytecode if each.offset > offset and each.opname not in _AWAIT)
-    # The handler of a `with` block starts with the two bytes of PUSH_EXC_INFO.
+    # Find the exception handler of each `with` block. It starts with PUSH_EXC_INFO, which is two
+    # bytes long and is followed by WITH_EXCEPT_START.
     exits = {each.offset - 2 for each in bytecode if each.opname == "WITH_EXCEPT_START"}
     block = next((target for target in handlers(body.offset) if target in exits), None)
     if block is None:

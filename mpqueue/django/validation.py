@@ -67,7 +67,8 @@ def errors(alias: str, params: Mapping[str, Any]) -> Iterator[checks.Error]:
 def _value_problem(name: str, value: Any) -> str | None:
     try:
         if name == "codec":
-            # The codec is fixed at creation, so a queue with one of these could never be used.
+            # The bytes and numpy codecs cannot encode a task. A queue's codec cannot be changed
+            # later, so a queue created with one of them could never be used.
             if value is None or registry.name_of(value).partition("+")[0] in ("bytes", "numpy"):
                 return f'the codec {value!r} cannot encode a task; omit the option to use "json"'
             registry.check(value)

@@ -88,7 +88,9 @@ class Command:
             stdin=subprocess.PIPE,
             env={**os.environb, RUN_ID_VARIABLE: reaper.run_id},
             process_group=0,
-            close_fds=False,  # The reaper's pipe must stay open until the exec closes it.
+            # The child must keep the pipe of the reaper process open until it calls exec(), which
+            # closes that pipe.
+            close_fds=False,
         )
         try:
             reaper.toggle(process.pid)

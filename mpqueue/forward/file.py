@@ -59,7 +59,10 @@ class LinesFile:
             raise SinkUnavailable(str(error)) from error
 
     def _has_checkpoint(self) -> bool:
-        """Return whether the file has this queue's offset. Raise SinkRefused if it is unusable."""
+        """Return whether the output file's checkpoint stores a sink offset for this queue.
+
+        Raise SinkRefused if the path is not a regular file or has the items of another queue.
+        """
         if os.path.exists(self._path) and not os.path.isfile(self._path):
             raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")
         queue = source_uuid(self._path)

@@ -1,13 +1,15 @@
 """The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
 Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost`.
-`mpqueue._model.ledger` explains how the forwarder keeps this guarantee when it or the sink crashes.
+The ledger is the forwarder's record of the items that it has sent. `mpqueue._model.ledger` explains
+how the forwarder uses it to keep this guarantee when the forwarder or the sink crashes.
 
 I1  An item is acked only after the ledger shows that it was sent and that the sink has stored it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
     connection reads the sink's offset again.
-I3  Records are sent in offset order, so the sink's last record implies all earlier ones that were
-    sent. A delayed item gets its offset when it becomes due.
+I3  Records are sent in offset order, so a sink that has stored a record has also stored every
+    record that was sent before it. When a delayed item becomes due, it is moved to the end of the
+    queue and gets a new offset.
 """
 
 from __future__ import annotations
@@ -57,10 +59,11 @@ class Forwarder:
             first connection is raised, and later failures are retried indefinitely.
         wait: Seconds to wait for another consumer to exit.
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
-        acked: What to do if it is not known whether the sink should have items that are already
-            acked, because the sink is empty and has a new address or name, or because the queue
-            has no record of what was sent. "resend" treats the items as lost by the sink, "skip"
-            sends only queued items, and None raises `SinkRefused`.
+        acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
+            tell whether the sink has lost them. This happens if the sink has a new address or name
+            and no items from this queue, or if the queue has no record of what was sent. "resend"
+            treats the items as lost by the sink, "skip" sends only queued items, and None raises
+            `SinkRefused`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:

@@ -1,4 +1,8 @@
-"""Read what the queue's files still show about items that were forwarded."""
+"""Read what the queue's files still show about items that were forwarded.
+
+A position is an item's epoch and sequence number, packed into one integer. The ledger is the
+forwarder's record of the positions that it has sent. See `mpqueue._model.ledger`.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,11 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 
 
 def next_to_send(queue: Queue[Any], rejected: int) -> Position:
-    """Return the lowest position from which an unsettled or future item can be sent."""
+    """Return the position of the next item that the forwarder will send without moving it.
+
+    Delayed items are ignored, and so are the rejected items, whose sequence numbers are at most
+    `rejected`. If no other item is queued, return the position of the next put.
+    """
     stats = queue.stats()
     with reader.inspect(queue.path) as view:
         for found in view.items():
@@ -81,8 +89,8 @@ def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterato
 def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change, Position]:
     """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
 
-    Nothing beyond `state.offered` was sent. Up to that offset, items were sent and acked in order,
-    so the acks show how far the sink had confirmed them.
+    `state.offered` is the offset of the last item that may have been sent. Up to that offset, items
+    were sent and acked in order, so the acks show which of them the sink had confirmed.
 
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.
@@ -97,7 +105,8 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # This and all higher sequence numbers were not assigned, or were lost in the power cut.
+    # Start `unsettled` at the end of the epoch's items. The sequence numbers from there on were
+    # never assigned, or their items were lost in the power cut.
     unsettled = min(
         [position_of((epoch, queue.stats().next_seq))]
         + [

@@ -6,9 +6,10 @@ and acknowledges duplicates as stored. The hash of the subject, time and body pr
 dropping a different item with the same offset. Ids without a hash are also recognized.
 
 A batch is pipelined, so a leader election or a nearly full stream can leave a gap in it. Each
-message therefore names its predecessor, and the sink's offset is the end of the unbroken chain.
-Messages after a gap are resent, and the server deduplicates them within `duplicate_window`. Near
-the stream's limits, messages are sent one at a time to avoid gaps.
+message therefore carries the offset of its predecessor in the `Mpq-After` header, which links the
+messages into a chain. The sink offset is that of the last message before the first gap in the
+chain. Messages after a gap are resent, and the server deduplicates them within `duplicate_window`.
+Near the stream's limits, messages are sent one at a time to avoid gaps.
 
 Retention limits and consumers also break the chain by removing messages. Two mechanisms distinguish
 such removals from data loss:
@@ -96,7 +97,8 @@ class NatsSubject:
         self._warned = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
-        self._consumers: set[tuple[str, str]] = set()  # The result of _find_consumers() then.
+        # The stream's consumers at the last check, as returned by _find_consumers().
+        self._consumers: set[tuple[str, str]] = set()
         self._subject = ""
         self._uuid = ""
         self._confirmed: Offset | None = None
@@ -326,8 +328,9 @@ class NatsSubject:
         if intact:
             contiguous = max(contiguous, end)
             receipts.setdefault(end, self.receipt)
-        # The predecessor of the oldest message found may never have been stored. Trust it only if
-        # it was confirmed or is more than one batch old.
+        # The oldest message that _chain() found names a predecessor, which may never have been
+        # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
+        # is too old to belong to the last batch.
         if end in links.values():
             contiguous = max(contiguous, end)
         elif links and (min(links) < end or len(links) >= _GAP_SEARCH_LIMIT):
@@ -453,8 +456,13 @@ class NatsSubject:
         return accepted
 
     async def _is_gone(self, seq: int | None) -> bool:
-        """Return whether the original of a duplicate has been consumed or discarded."""
-        if not seq:  # The original is still being replicated, or no consumer was interested in it.
+        """Return whether the stream no longer has the message of which a new one was a duplicate.
+
+        `seq` is the stream sequence number of that earlier message, as reported by the server.
+        """
+        # The server reports no sequence number if the earlier message is still being replicated, or
+        # if it was discarded because no consumer was interested in it.
+        if not seq:
             return bool(self._consumers)
         return await self._message(seq=seq) is None
 

@@ -217,7 +217,8 @@ class PostgresTables:
             self._session = None
 
     def _copy(self, offset: Offset, batch: Sequence[Record]) -> None:
-        # An explicit transaction costs two round trips, so use one only if rows can be discarded.
+        # An explicit transaction costs two extra round trips. Use one only if a trigger could
+        # discard rows, in which case the batch must be rolled back.
         guarded = self._has_triggers and not self._options.allow_weak
         with self._session.transaction() if guarded else contextlib.nullcontext():
             absent = len(batch) - self._send(offset, batch)

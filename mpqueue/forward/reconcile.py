@@ -7,8 +7,14 @@ forwarder acts on it:
   from this queue and would cause queued items to be skipped.
 - If it cannot tell whether the sink should have items that are already acked, it stops until the
   operator chooses to resend or to skip them.
-- Before each write, it records the batch and counts the lost records that the batch overtakes.
+- Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
+  not resent, it counts them as lost, because the batch moves the sink offset past them.
 - After each write, it records the confirmation. Only then may the items be acked.
+
+A position is an offset (epoch and sequence number) packed into one integer. The base is the range
+of earliest records that the sink does not store under this queue's UUID. Either they were sent by
+the original queue from whose backup this one was restored, or the operator chose to skip them. A
+receipt is the position that the sink itself assigned to a record.
 """
 
 from __future__ import annotations
@@ -42,7 +48,11 @@ from mpqueue.forward.sink import Sink, SinkLost, SinkRefused
 from mpqueue.reader.forward_file import State
 
 _LOOKAHEAD = 1 << 16
-"""The number of queued items beyond a batch that one sync of the state file permits sending."""
+"""The maximum number of items after the current batch that can be sent without another sync.
+
+Before an item is sent, the state file must durably record that the item may have been sent. Each
+sync records this for later items too, so that most batches need no sync.
+"""
 
 _START_OVER = "Forward with --acked skip under another --name, or to another file for a file sink"
 
@@ -68,7 +78,10 @@ class Probe(NamedTuple):
 
     @property
     def overtaken(self) -> tuple[Position, Position]:
-        """The range of lost base records that cannot be resent, because later ones are stored."""
+        """The range of positions in the base whose records the sink has lost permanently.
+
+        These records cannot be resent, because the sink already stores later ones.
+        """
         return self.base_stored, min(self.base.position, self.position)
 
 
@@ -95,7 +108,8 @@ class Reconciler:
         self._strict = strict
         self._acked = acked
         self._warn = warn
-        self._permitted: Offset = (0, 0)  # The `offered` offset that this run has synced.
+        # The highest offset that this run can send without syncing the state file again.
+        self._permitted: Offset = (0, 0)
         self._exact = True
         self.ledger = file.ledger
         if file.corrupt:
@@ -104,7 +118,9 @@ class Reconciler:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
             self._advance(confirmed)
-        file.state = file.state._replace(since=0)  # The header has no space for a longer value.
+        # Clear `since`, which only earlier versions set. The state file's fixed-size header has no
+        # space for a value longer than "0".
+        file.state = file.state._replace(since=0)
 
     # ---- Connecting
 
@@ -126,7 +142,9 @@ class Reconciler:
         if last is not None:
             self._validate(last, explained=self._explains(last, state))
             if not base.uuid and position_of(last) <= base.position:
-                base, base_stored = Base(), 0  # The address now leads to an earlier destination.
+                # The sink has records that were skipped, so it is a sink that this queue used
+                # earlier. The decision to skip them no longer applies.
+                base, base_stored = Base(), 0
         unrecorded = 0
         if not self._file.state.sink and self._acked != "skip":
             settled = history.newest_settled(self._queue)
@@ -242,7 +260,8 @@ class Reconciler:
         position = position_of(last)
         if position <= self.ledger.confirmed:
             return state.offset is not None
-        # The original of a restored backup may have dead-lettered an unconfirmed record.
+        # Do not trust unconfirmed ledger entries that were restored from a backup. The original
+        # queue may have dead-lettered those items instead of sending them.
         return self._file.state.origin == state.origin and self.ledger.explains(position)
 
     def _validate(self, last: Offset, explained: bool) -> None:
@@ -298,8 +317,9 @@ class Reconciler:
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
             file.save(state)
             return
-        # Raise `offered` only as far as the items that exist. A copy of this file then never covers
-        # an item that is put after the copy is restored.
+        # `offered` is the offset of the last item that may have been sent. Do not raise it beyond
+        # the newest existing item. Otherwise, if a copy of the queue were restored, its state file
+        # would claim that items put after the restore may have been sent.
         stats = self._queue.stats()
         seq = max(seq, min(seq + _LOOKAHEAD, stats.next_seq - 1))
         latest = max(latest, state.offered_time, time.time())
@@ -370,7 +390,9 @@ class Reconciler:
             self._exact &= change.exact
             state, (epoch, seq) = file.state, offset_of(self.ledger.confirmed)
             lost, unreported = state.lost + change.lost, state.unreported + change.lost
-            # Reset `offered`. Otherwise, this loss would be counted again after a power cut.
+            # Reset `offered`, the offset of the last item that may have been sent. After a power
+            # cut, the ledger is reconstructed up to that offset, so this loss would be counted
+            # again.
             self._permitted = (0, 0)
             state = state._replace(offered_epoch=0, offered_seq=0)
             file.save(state._replace(epoch=epoch, seq=seq, lost=lost, unreported=unreported))

@@ -7,8 +7,9 @@ because Redis accepts only higher ids and remembers the last id even after entri
 A Lua script writes each batch and stops at the first rejected entry. A pipeline could leave a gap,
 because at its memory limit Redis may reject one entry and accept a later one.
 
-The script first checks that the stream ends at the expected id. A proxy can hide a failover to a
-server that has lost entries, and the next write would conceal that loss.
+The script first checks that the stream ends at the expected id. Behind a proxy, the connection can
+stay open during a failover to a server that has lost entries. Without the check, the next write
+would move the last id past those entries, and their loss would go unnoticed.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ end
 return (#ARGV - 1) / 3
 """
 _PROBE = "return redis.call('XADD', KEYS[1], 'probe', 'd', '')"
-"""A write that passes all of the server's checks and then fails because its id is invalid."""
+"""A script that tests whether the stream is writable, without adding an entry.
+
+Its write passes all of the server's other checks and then fails because its id is invalid.
+"""
 
 
 class RedisStream:

@@ -124,7 +124,7 @@ class QueueListener(logging.handlers.QueueListener):
         self._stopping = threading.Event()
         self._limit = 0  # Sequence numbers below this are handled before stopping.
         self._watch = watch.Watch()
-        # Each item with its first attempt.
+        # The unacked items of the current batch, each with the outcome of its first write attempt.
         self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []
         self._commit_at = 0.0
         self._acks_wait = queue.options.durability == "sync"
@@ -295,8 +295,9 @@ class QueueListener(logging.handlers.QueueListener):
                 attempt = self._write(item, written)
                 errors, written = attempt.errors, attempt.written
             stopping = self._stopping.is_set()
-            # While stopping, a record gets only one attempt. Do not dead-letter two records in a
-            # row then, because an outage could otherwise dead-letter the whole backlog.
+            # While the listener is stopping, a record gets only one attempt. If the previous record
+            # failed too, do not dead-letter this one, because an outage could otherwise dead-letter
+            # the whole backlog.
             exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
             if errors and exhausted and not self._is_outage(item, errors, written):
                 if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
@@ -358,7 +359,8 @@ class QueueListener(logging.handlers.QueueListener):
         try:
             item.dead_letter(reason)
         except (mpqueue.Full, mpqueue.NoSpace):
-            # Write the later records first. Acking them may free the space.
+            # There is no space for the dead letter. Continue with the later records, because acking
+            # them may free some.
             item._unreserve(_NO_SPACE_RETRY_S)
             self._previous_failed = True
             return True

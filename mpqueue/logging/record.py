@@ -116,7 +116,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
 
 @functools.lru_cache(maxsize=64)
 def _check_types(types: tuple[type, ...]) -> None:
-    """Raise ValueError unless the types, in the order of `_ABSENT`, are those of a valid record."""
+    """Raise ValueError unless each of `types` is allowed for the corresponding `_FIELDS` entry."""
     for (name, allowed), kind in zip(_FIELDS.items(), types, strict=False):
         if kind not in allowed:
             raise ValueError(f"{name} {'is missing' if kind is _NULL else 'has the wrong type'}")

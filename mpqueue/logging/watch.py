@@ -22,8 +22,8 @@ from typing import Any, Literal
 WRITING_METHODS = ("handle", "emit", "flush")
 
 # The listener flushes a handler after each record, after each batch, or never if the handler's
-# emit() already flushes. A failure repeats the whole batch, so batches are not used if flush() is
-# cheap.
+# emit() already flushes. After a failure, the handler receives the whole batch again, so a handler
+# whose flush() is cheap is flushed after each record.
 _Flush = Literal["never", "record", "batch"]
 _FLUSHING_EMITS = (
     logging.StreamHandler.emit,
@@ -307,17 +307,22 @@ def _handle(
     attempt = _attempts.get(threading.get_ident())
     if attempt is None:
         return method(record)
-    # Only the queued record may be skipped. Recognize it, and any copy of it, by its creation time.
+    # A retry may skip a handler only for the record that came from the queue, not for a record that
+    # another handler logs meanwhile. The queued record and its copies are recognized by their
+    # creation time.
     key = id(handler)
     is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
     if not (is_current or attempt.buffering):
-        # A handler that holds records of the batch may write them now, so its errors count.
+        # A buffering handler may write earlier records of the batch during this call, and a record
+        # that quotes the queued one passes its message on. In both cases, an error counts as a
+        # failure of this attempt.
         if (policy == "batch" and attempt.batch) or _quotes(record, attempt.record):
             return method(record)
         return _handle_unrelated(attempt, method, record)
     if is_current and key in attempt.skipped:
         return True
-    # A nested handler is flushed now, because a retry would skip the outer handler.
+    # If another handler called this one, flush it now instead of at the end of the batch. A retry
+    # after a failed flush would skip the calling handler and never reach this one.
     defer = policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
     before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
     attempt.nested = True
@@ -337,7 +342,8 @@ def _handle(
         attempt.failed += (key,)
     elif defer:
         attempt.buffered[key] = handler, record
-    # Skip temporary handlers, whose id() may be reused.
+    # Do not record a handler that was created during this attempt. It may be temporary, and another
+    # handler could then reuse its id().
     elif is_current and key not in attempt.adopted:
         attempt.succeeded += (key,)
     return emitted

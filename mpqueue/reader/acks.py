@@ -116,7 +116,10 @@ class Acks:
         return self.unmarked_attempts().get(seq, 0)
 
     def unmarked_attempts(self) -> Mapping[int, int]:
-        """Return delivery counts by seq. A count in a frame header takes precedence over these."""
+        """Return the delivery counts from the control or cursor file, by sequence number.
+
+        If an item's frame header also has a count, that count takes precedence.
+        """
         if self._unparsed is not None:
             self._load_attempts(self._unparsed)
             self._unparsed = None

@@ -17,9 +17,10 @@ from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 
 
 class Delays(NamedTuple):
-    """The number of delayed items, and the time at which the first other item became ready.
+    """The number of delayed items, and the time since which the oldest due item has been ready.
 
-    `ready_since` is Unix time in nanoseconds, or 0 if no item is ready or in flight.
+    `ready_since` refers to the first unsettled item that is not delayed. It is Unix time in
+    nanoseconds, or 0 if no item is ready or in flight.
     """
 
     delayed: int
@@ -35,7 +36,9 @@ def read_delays(source: Source, control: Control, consumer_attached: bool, now: 
         start = max(acks.window_position, values["read_position"])
         delayed = values["delayed_items"]
         first = values["active_held_position"] or acks.window_position
-        if first < start:  # A retry's due time is stored rounded up, so it can be in the future.
+        # Limit the result to `now`. A retry's due time is rounded up when it is stored, so it can
+        # be in the future although the item is ready.
+        if first < start:
             since = min(now, _first_ready(source, control, first, start))
     end = min(tail, max(values["delayed_end"], acks.window_position))
     if start < end:

@@ -89,7 +89,10 @@ def _payloads(states: Array, code: int) -> Array:
 
 
 def _is_unsettled(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array:
-    """Return which frames are unsettled items. A delayed put counts only once it is published."""
+    """Return a boolean array that is true for each frame that holds an unsettled item.
+
+    A frame that its producer has not finished writing is included, unless the put has a delay.
+    """
     low = states.astype(numpy.uint8)
     marks, codes = _MARKS[low], _CODES[low]
     held = (marks != 0) & (marks != layout.MARK_SETTLED)

@@ -1,8 +1,9 @@
 """Derive lower bounds on the accepted data from a control file that is no longer current.
 
 A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power cut occurred, so every claimed item must exist. If
-the file dates from an earlier boot, only the items covered by a completed flush must exist.
+copied, or one record is corrupt), no power cut occurred, so every item for which a put allocated
+space must exist. If the file dates from an earlier boot, only the items covered by a completed
+flush must exist.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ W9  If the control file is not current, the scan applies the rules of rebuild_sc
     order, so both count the same items as torn. A segment is discarded unless it contains a valid
     item or a gap, or starts with a published frame.
 W10 Below the window start, only held items are unsettled and a missing segment is not a loss. If
-    fewer marks are found than the consumer counted, the difference is lost.
+    the scan finds fewer held items than the consumer counted, the others are reported as lost.
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
     crosses neither the window start nor, if the control file is not current, the durable watermark.
 """
@@ -339,7 +339,9 @@ class Scan:
             if missing <= 0 and self._all_segments_missing():
                 missing = 1
             expected = end_seq = max(expected, source.acks.window_start)
-            while missing > 0:  # Extend the range by the number of settled items within it.
+            # Settled items are not lost, so extend the range until it contains `missing` unsettled
+            # items.
+            while missing > 0:
                 found = source.acks.unsettled(end_seq, missing)
                 end_seq += missing
                 missing -= found

@@ -4,11 +4,12 @@ Each segment's header has a roll record, which states where the previous segment
 found fewer items than that, the missing items are classified as torn (never flushed before a power
 cut) or lost:
 
-- If their file exists, they are torn if they start at or above the durable watermark, and lost
-  otherwise.
+- If their file exists, they are torn if they start at or above the durable watermark (the position
+  up to which data is known to be flushed), and lost otherwise.
 - If their file is missing, they are normally lost, because a power cut does not remove a segment.
-- The window start can point to the start of a segment that had not been created yet. If that file
-  is missing, its items are torn if the next segment starts at or above the durable watermark.
+- The saved position of the consumer's ack window can be the start of a segment that had not been
+  created yet. If that file is missing, its items are torn if the next segment starts at or above
+  the durable watermark.
 """
 
 from __future__ import annotations

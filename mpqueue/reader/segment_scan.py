@@ -1,4 +1,9 @@
-"""Scan the frames of one segment. The invariants W1 to W11 are listed in scan.py."""
+"""Scan the frames of one segment.
+
+A segment is a file that holds items, and a frame is the stored form of one item. A placeholder is a
+`Frame` object that stands for items that are missing or were skipped. The header of scan.py defines
+the other terms and lists the invariants W1 to W11.
+"""
 
 from __future__ import annotations
 

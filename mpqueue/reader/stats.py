@@ -177,7 +177,8 @@ def _free_in_segments(control: Control, average: int) -> int:
     oldest = values["oldest_generation"]
     unused: int = values["max_segments"] - 1 - (tail + 1 - oldest) - values["held_segments"]
     if unused < 0 and values["spare_generation"] >= tail:
-        return 0  # The tail is in the spare segment, which only moved items may use.
+        # The queue ends in a segment that is reserved for moved items. Puts cannot use it.
+        return 0
     free = 0
     if offset >= layout.SEGMENT_FIRST:
         for _, size in _ring(control, range(tail, tail + 1), layout.RING_PREPARED):

@@ -150,10 +150,10 @@ def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
 
 
 def _sampled(scan: Scan, acks: Acks) -> Iterator[Frame]:
-    """Yield the frames of `scan`, but make it skip all except the oldest ones.
+    """Yield the oldest frames of `scan`, and SKIPPED placeholders for the others.
 
-    The frames below the ack window and the remaining frames each have a budget of _SAMPLE_BYTES.
-    The frames beyond a budget are replaced by SKIPPED placeholders.
+    Up to _SAMPLE_BYTES of frames are read before the start of the ack window, and up to the same
+    amount from there on.
     """
     if acks.held_items == 0:
         scan.skip_below(acks.window_start)

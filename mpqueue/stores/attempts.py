@@ -1,9 +1,11 @@
 """The delivery attempts of the items in a StoreQueue.
 
-An attempt is stored before the application receives the item. It is confirmed once it is known that
-the item itself failed: the item was nacked, its lease expired, or it had its last attempt with no
-other item in flight. An attempt therefore stays unconfirmed if the consumer crashes (see ready.py).
-An item whose last attempt is unconfirmed is a suspect (see isolation.py).
+An attempt is stored before the application receives the item. The attempt is confirmed if its
+failure is attributed to the item itself. That is normally the case when the item is nacked or its
+lease expires, and for a last attempt that is made with no other item in flight.
+
+Any other attempt stays unconfirmed if the consumer crashes (see ready.py). An item that has reached
+`max_attempts` with an unconfirmed attempt is called a suspect (see isolation.py).
 """
 
 from __future__ import annotations
@@ -82,9 +84,10 @@ def separate_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
 
 
 def expiry_backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
-    """Return the delay of an item whose lease expired together with others.
+    """Return the retry delay, in seconds, of an item whose lease expired together with others.
 
-    It is 0 at first, and then a random time of at most `lease_timeout`.
+    The delay is 0 before attempt SEPARATE_FROM. From then on it is the backoff, limited to
+    `lease_timeout` and randomly shortened by up to half.
     """
     limit = min(backoff(queue, attempts), queue.lease_timeout or 0.0)
     return limit * random.uniform(0.5, 1) if attempts >= SEPARATE_FROM else 0.0

@@ -320,7 +320,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _begin(self, item: StoreItem[T], delivery: Delivery) -> StoreItem[T]:
         """Count a delivery in memory, and return the item.
 
-        This also clears the delivery rank and the due time that an earlier failure gave the item.
+        An earlier failure may have delayed the item or moved it back in the delivery order. This
+        method clears both effects.
         """
         queue = self.queue
         with self._lock:
@@ -546,7 +547,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     continue
                 if stopping or not delivery.started:
                     self._refund(seq)
-                elif error is None:  # An exception that ends the consumer counts as a crash.
+                # Record a failure only on a normal close. If an exception is closing the consumer,
+                # leave the stored attempt as a crash would.
+                elif error is None:
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
         # If this fails, an item merely keeps an extra attempt or loses its delay.

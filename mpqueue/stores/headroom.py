@@ -106,8 +106,9 @@ class Headroom:
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:
-            # A database may take over released headroom while it is drained, and never gives that
-            # space back. Its unused pages then count toward the headroom.
+            # While the queue is drained, the database may grow into space that the headroom file
+            # released, and it never returns that space. Count the database's unused pages as part
+            # of the headroom.
             return reusable() >= max(0, target - self._size) + released + size + _SMALL_PUT
 
         short = self._size < target and _adds_items(store, ops)

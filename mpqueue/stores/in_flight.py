@@ -27,7 +27,9 @@ from mpqueue.stores.ready import OTHERS_PER_FAILURE, ReadyItems
 
 T = TypeVar("T", default=bytes)
 
-_TOGETHER_S = 0.05  # Far more than the time between two reserves of a batch.
+# Leases that expire within this many seconds of each other count as expiring together. This is far
+# longer than the time between two reserves of a batch.
+_TOGETHER_S = 0.05
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
 # Waiting threads recheck the queue at this interval, because a finalizer or signal handler cannot
 # always take the lock to wake them.
@@ -50,7 +52,8 @@ class InFlight(Generic[T]):
         # attributed to that item.
         self._alone = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
-        self._shared_expiry = 0.0  # Leases up to this time expire together with another one.
+        # A lease that ends at or before this time counts as expiring together with another lease.
+        self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
         # The seq and delivery of each item that the application left unsettled.
@@ -171,10 +174,10 @@ class InFlight(Generic[T]):
         self.queue._items.notify_all()
 
     def _separate(self, seq: int, count: int) -> None:
-        """Return an item that may have failed because of another one to the queue, with a delay.
+        """Return an item to the queue with a delay. Another item may have caused its failure.
 
-        The delay is the randomized backoff for `count` attempts. It is stored only when the
-        consumer closes. The caller holds the lock.
+        The delay is the randomized backoff for `count` attempts, so that the items are retried at
+        different times. It is stored only when the consumer closes. The caller holds the lock.
         """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
@@ -262,9 +265,10 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        The failure is attributed to the item, unless the cause is unknown and the item has no
-        attempts left. In that case, an item that was not alone in flight is later retried alone.
-        After repeated failures, unread items are scheduled first.
+        The failure is attributed to the item, unless `cause_known` is false and the item has no
+        attempts left. In that case, an item that was not alone in flight is later retried alone. If
+        the item has failed repeatedly, items that have not been read yet are delivered before its
+        retry.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):

@@ -1,7 +1,7 @@
 """Retry an item alone before dead-lettering it for a consumer crash.
 
-A suspect is an item that used its last attempt when the consumer crashed with several items in
-flight, so that it may not have caused the crash.
+A suspect is an item whose last attempt ended in a failure that another item may have caused. The
+typical case is a crash of the consumer with several items in flight.
 
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock.
@@ -10,7 +10,7 @@ I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
 I2  The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
     does so alone.
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
-    before they join a suspect, because they are likely to cause another crash.
+    before they are delivered alongside a suspect, because they are likely to cause another crash.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ class Isolation:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
-        self._exclusion_end = 0.0  # When the other items of its crash stop waiting for it.
+        # The monotonic time until which the other items that were in flight during the crash must
+        # wait for that suspect.
+        self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.
@@ -53,7 +55,7 @@ class Isolation:
     def resume(self) -> bool:
         """Return whether the next item may be reserved, and store the opposite in `refused`.
 
-        If it may, no suspect is waiting for the items in flight any longer.
+        A true result also clears the flag that says that a suspect is waiting to run alone.
         """
         self.refused = self.blocks()
         if self.refused:
@@ -87,14 +89,15 @@ class Isolation:
         if len(self._in_flight) == 1:
             self._wait_end = 0.0
         else:
-            # All suspects share one wait. A long job would otherwise stop all deliveries once for
-            # each suspect.
+            # All suspects use the same deadline to wait for the items in flight. Otherwise, one
+            # long job would pause all deliveries for LIMIT_S once for each suspect.
             self._wait_end = self._wait_end or now + LIMIT_S
             self._waiting = now < self._wait_end
             if self._waiting:
                 self.until = self._wait_end
                 return 0.0
-            # A suspect that keeps failing next to a long job must not be retried in a tight loop.
+            # Delay a suspect that has failed again while another item is still in flight. It would
+            # otherwise be retried in a tight loop until that item is finished.
             if seq == self._suspect and extra > self._extra:
                 self._suspect, self._wait_end = 0, 0.0
                 return _time_limit(extra)

@@ -114,8 +114,9 @@ class StoreItem(Generic[T]):
         cipher = self._consumer.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
-        # Do not remember a one-byte key. Python shares such objects, so an unrelated put could pass
-        # the same object.
+        # Remember the key object, so that a put that reuses it can be rejected (see
+        # _core/retries.py). Skip a one-byte key: Python shares such objects, so an unrelated put
+        # could pass the same one.
         if key is not None and len(key) > 1 and self._delivery is not None:
             if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
                 retries.this_thread.key = last
@@ -225,7 +226,9 @@ class StoreItem(Generic[T]):
             return
         if kind is None and not self._rejected:
             if task_cancellations() > self._cancellations and is_shutdown(None):
-                self._unreserve()  # The block caught the cancellation of a shutdown.
+                # The block caught a cancellation that a shutdown caused, so its work may be
+                # unfinished. Return the item without counting an attempt.
+                self._unreserve()
             else:
                 self.ack()
         elif kind is None:

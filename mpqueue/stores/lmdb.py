@@ -165,7 +165,8 @@ class LmdbStore:
         except self._lmdb.MapFullError as error:
             raise self._full() from error
         except self._lmdb.Error as error:
-            # LMDB reports a short write as EIO. It writes its commit record last, in place.
+            # LMDB reports a short write on a full disk as EIO. Nothing was committed then, because
+            # LMDB writes its commit record last, and that write needs no new space.
             short = errno_of(error) == errno.EIO and self._headroom.free_bytes() < _SPARE
             if short or errno_of(error) in (errno.ENOSPC, errno.EDQUOT):
                 raise disk_full(self.path) from error

@@ -181,7 +181,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._closed = self._is_shutdown = self._wants_space = False
         self._poison: str | None = None
         self._poison_errno = 0
-        self._state_lock = threading.RLock()  # `_guard` needs the owner that an RLock records.
+        # This is an RLock so that `_guard` can check whether the current thread holds it.
+        self._state_lock = threading.RLock()
         self._space = threading.Condition(self._state_lock)
         self._items = threading.Condition(self._state_lock)
         self._counters = Counters()

@@ -30,9 +30,11 @@ class ReadyItems:
 
     def __init__(self) -> None:
         self._sorted: list[tuple[int, int]] = []
-        self._ranks: dict[int, int] = {}  # Kept until delivery, so that a peek changes nothing.
+        # The rank of each item, by seq. It is kept until the item is delivered, so that peeking
+        # does not change the delivery order.
+        self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
-        self._pass_end = 0  # The current pass leaves out the items from this rank on.
+        self._pass_end = 0  # The current drain() omits items with this rank or a higher one.
         self._others_end = 0  # Unread items below this seq go before the items with a rank.
 
     def __len__(self) -> int:
@@ -59,15 +61,17 @@ class ReadyItems:
         self._next_retry_rank += 1
 
     def rank_overdue(self, seq: int, due_ns: int) -> None:
-        """Order a retry that an earlier consumer delayed by its due time, after ordinary items.
+        """Set the rank of a retry that an earlier consumer delayed and that is now due.
 
-        Call this before adding the item.
+        Such retries follow the ordinary items, in the order of their due times. Call this before
+        adding the item.
         """
         self._ranks[seq] = due_ns
 
     def rank_crashed(self, seq: int, attempts: int) -> None:
-        """Order an item that crashed the consumer by its attempts, after the overdue retries.
+        """Set the rank of an item that was in flight when the consumer crashed.
 
+        Such items follow those of `rank_overdue`, and the one with the fewest attempts comes first.
         Call this before adding the item.
         """
         self._ranks[seq] = _FIRST_CRASHED_RANK + attempts
@@ -98,9 +102,10 @@ class ReadyItems:
         return self._sorted.pop(0)[1]
 
     def pop_in_pass(self, read: Callable[[int], int | None], seqs: range) -> int | None:
-        """Like `pop`, for a single pass over the queue that still has to visit `seqs`.
+        """Like `pop`, for one pass over the queue, as made by drain().
 
-        Items that have failed repeatedly are delivered at the end of the pass.
+        `seqs` is the range of sequence numbers that the pass has not visited yet. Items that have
+        failed repeatedly are delivered at the end of the pass.
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank

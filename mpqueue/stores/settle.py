@@ -182,7 +182,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             if ops:
                 queue._commit_or_raise(ops, None if delay else False)
         except BaseException as error:
-            # If the store is full, a backoff applies only until the queue is closed.
+            # If the store is full and the caller passed no delay, the nack still succeeds. Its
+            # backoff delay is then kept only in memory.
             if not isinstance(error, NoSpace) or (explicit and delay):
                 self._abort_commit([item.seq])
                 raise

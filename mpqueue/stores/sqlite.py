@@ -217,7 +217,8 @@ class SqliteStore:
         try:
             self._transact(ops, durable)
         except NoSpace:
-            # After a checkpoint, SQLite overwrites the log instead of extending it.
+            # Checkpoint and try again. After a checkpoint, SQLite overwrites the write-ahead log
+            # instead of extending it, so the commit may need no more disk space.
             writer = self._writer
             with writer.lock, contextlib.suppress(sqlite3.OperationalError):
                 writer.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()

@@ -95,13 +95,14 @@ def run(args: argparse.Namespace) -> int:
             batches = framing.decodable(batches, queue.options.codec, args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, args.skip, args.allow_plaintext, piped, args.stall_timeout)
-        # Pause garbage collection. The entries form no reference cycles, so it only wastes time.
+        # Collect garbage less often, because the entries form no reference cycles.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
         try:
             for entries in batches:
                 importer.put(entries)
-                if piped or foreign is not None:  # Otherwise, the reader reports progress.
+                # For other input, the code that reads the file reports the progress.
+                if piped or foreign is not None:
                     progress.report("Importing", importer.done)
         finally:
             gc.set_threshold(*thresholds)
@@ -289,7 +290,8 @@ class _Importer:
                     _identity(each.id.encode(), enqueued_at)
                     for each in view.items(unacked_only=False)
                     if each.key
-                    for enqueued_at in (each.enqueued_at, 0)  # The input may have no times.
+                    # Also match input that has no enqueue times.
+                    for enqueued_at in (each.enqueued_at, 0)
                 }
         return self._ids
 

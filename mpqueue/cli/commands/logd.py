@@ -167,7 +167,8 @@ def _write(
         for item in items:
             position = offsets.of(item)
             try:
-                # Decode first, because later items may have overtaken an undecodable one.
+                # Decode the item before checking its position. If later items were written ahead of
+                # an undecodable one, contains() is true for it although it was never written.
                 text = line(item)
                 if not file.contains(position):
                     entries.append((position, text))

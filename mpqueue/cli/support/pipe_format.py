@@ -20,7 +20,9 @@ AMBIGUOUS = "ambiguous"
 
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
 _FORMATS = (*_OPTIONS, AMBIGUOUS)
-_FIRST = 0x6D7071 << 32  # "mpq", far from the offsets that other programs lock.
+# The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
+# lock.
+_FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _FLOCK = struct.Struct("hhqqi4x")
 

@@ -26,7 +26,10 @@ _REFRESH_S = 0.2
 
 @contextlib.contextmanager
 def shown(enabled: bool = True) -> Iterator[None]:
-    """Show the progress that the block reports after its first second, and erase it at the end."""
+    """Show a progress bar for the progress that is reported inside the `with` block.
+
+    The bar appears once the block has run for one second, and is erased when the block ends.
+    """
     bar = _Bar() if enabled and output.supports_ansi(sys.stderr) else None
     token = progress.listener.set(None if bar is None else bar.update)
     try:
@@ -37,7 +40,10 @@ def shown(enabled: bool = True) -> Iterator[None]:
 
 
 def stdout_is_hidden() -> bool:
-    """Return whether stdout is neither a terminal nor a pipe or socket that may lead to one."""
+    """Return whether output to stdout cannot appear on the terminal.
+
+    That is assumed unless stdout is a terminal, or a pipe or socket whose reader may print to one.
+    """
     return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
 
 

@@ -46,7 +46,10 @@ class Reader:
             pipe_format.announce(self._descriptor, form)
 
     def make_room(self, size: int) -> None:
-        """Try to enlarge a pipe to `size` bytes, so that a signal cannot cut such a write short."""
+        """Try to enlarge the pipe so that a write of `size` bytes fits in it.
+
+        A larger write would block, and a signal could then leave part of an item in the pipe.
+        """
         if self.exists and not self._socket and size > select.PIPE_BUF:
             with contextlib.suppress(OSError, OverflowError):  # The system limits the size.
                 if size > fcntl.fcntl(self._descriptor, fcntl.F_GETPIPE_SZ):

@@ -47,8 +47,8 @@ void mpq_settle_commit(struct mpq_consumer *consumer)
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* If holding an item fails, the window start stays at that item, and a later commit tries
-     * again. */
+    /* If an unsettled item cannot be moved out of the ack window (see held.c), the window start
+     * stays at that item, and a later commit tries again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
         return;

@@ -29,9 +29,10 @@ void mpq_attempts_defer(struct mpq_consumer *consumer);
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Confirms the attempts of the items in flight, unless the application has failed. A last attempt
- * stays unconfirmed in any case, so that no item is dead-lettered for a failure that another item
- * may have caused. */
+/* Confirms the attempts of the items in flight when the consumer closes, so that the next consumer
+ * does not treat the close as a crash. Does nothing after mpq_consumer_set_failed(). An item's last
+ * allowed attempt always stays unconfirmed, so that no item is dead-lettered for a failure that
+ * another item may have caused. */
 void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
 /* Stores the entry's attempts and due time where the next consumer will find them. */

@@ -206,7 +206,9 @@ mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
-    mpq_status status = mpq_check_control(queue, error); /* The range may extend to the tail. */
+    /* Validate the control file first, because the corrupt range may end at the tail position that
+     * is stored there. */
+    mpq_status status = mpq_check_control(queue, error);
     if (status != MPQ_OK)
         return status;
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);

@@ -384,7 +384,9 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 
 #define RECLAIM_RETRY_NS (250 * MPQ_MS)
 #define DELAY_CHECK_MIN_NS (10 * MPQ_MS)
-#define DELAY_CHECK_MAX_NS (1000 * MPQ_MS) /* to notice changes of the wall clock */
+/* The writer thread checks the delayed items at least this often, so that it notices a change of
+ * the wall clock. */
+#define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
 /* Returns true if some fully settled segments have not been freed yet, because the `retain` option

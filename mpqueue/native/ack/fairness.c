@@ -1,14 +1,15 @@
 /* fairness.c - Keep items that fail repeatedly from starving the other items.
  *
  * Ready items are normally delivered in seq order, so a retry goes before every newer item. Backoff
- * alone does not make that fair. A dozen slow failures take longer than the longest delay, and an
- * item that crashes the consumer is never nacked. A repeated failure is an item that has failed at
- * least twice. It gets a key in consumer->ready that is higher than any seq.
+ * alone does not prevent starvation. If a dozen items each fail slowly, the first can be due again
+ * before the last has failed. An item that crashes the consumer is never nacked, so it gets no
+ * backoff. A repeated failure is an item that has failed at least twice. It gets a key in
+ * consumer->ready that is higher than any seq.
  *
  * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
  *     failure. This also holds if the consumer is restarted in between.
- * I2. If a repeated failure ended the previous consumer and attempts are unlimited, all unread
- *     items go before it.
+ * I2. If a repeated failure was in flight when the previous consumer crashed and attempts are
+ *     unlimited, all unread items are delivered before it.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due, and items that crashed the consumer in the order of their attempts.
  * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */
@@ -61,7 +62,7 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
         return make_key(MPQ_KEY_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
     }
-    if (mpq_attempts_limit(consumer) != 0) /* Isolation deals with this item instead. */
+    if (mpq_attempts_limit(consumer) != 0) /* retry/isolation.c handles this item instead. */
         return 0;
     let_others_go_first(consumer, UINT64_MAX);
     return make_key(MPQ_KEY_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);

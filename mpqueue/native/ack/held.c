@@ -114,7 +114,8 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Delayed items are left to compaction, unless compaction has fallen behind. */
+    /* Compaction can free a segment that holds only delayed items, so such a segment is trimmed
+     * later: when three quarters of the allowed segments are detached, instead of one quarter. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
@@ -152,7 +153,7 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_held *held = &consumer->held;
-    /* Nothing more is needed inside the ring, where log/segment.c limits the resident pages. */
+    /* log/segment.c already limits the resident pages of segments that are not detached. */
     if (segment->generation >= mpq_load(consumer->queue->control->oldest_generation))
         return segment->mapping;
     if (++held->reads == READS_MAX) {
@@ -421,8 +422,8 @@ struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key)
     const struct mpq_heap *ready = &consumer->ready;
     if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key || key > MPQ_SEQ_MAX)
         return mpq_heap_search(ready, key);
-    /* From here on, an entry's key is its seq. Search by seq instead of searching the heap, which
-     * would visit every entry with a lower key. */
+    /* In this range of keys, an entry's heap key equals its seq. Search by seq instead of searching
+     * the heap, which would visit every entry with a lower key. */
     struct mpq_entry *entry = mpq_entry_next(consumer, key, true);
     while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key ||
                              mpq_heap_key(ready, entry) > MPQ_SEQ_MAX))

@@ -6,8 +6,8 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
-/* How far trimming has gone: no holes, holes for only the large series of settled frames, or holes
- * for all of them. */
+/* Which settled frames of a segment have had their disk blocks released (see trim.c): none, only
+ * the large series of consecutive settled frames, or all series. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
 struct mpq_held_segment { /* a segment that has marks */
@@ -39,7 +39,7 @@ struct mpq_held {
     uint32_t detached; /* the number of detached segments, including trimmed ones */
     bool disk_short; /* See mpq_held_check_disk(). */
     bool emptied; /* A segment below the ack window can be freed or trimmed. */
-    bool unfreed; /* Reclamation could not free or trim such a segment. */
+    bool unfreed; /* A detached segment still has to be freed or trimmed. */
 };
 
 /* Returns the space that the segment's held items would take after compaction, which adds the
@@ -54,8 +54,8 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
-/* Returns the record of a segment, or NULL. The pointer is valid until a record is added or
- * removed. */
+/* Returns the record (struct mpq_held_segment) of segment `generation`, or NULL if it has none. The
+ * pointer is valid until a record is added or removed. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
 /* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` orders the
@@ -67,8 +67,8 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
 /* Recounts the detached segments, and updates control->held_segments, `detached` and `unfreed`. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Sets `disk_short` if the detached segments take up a large part of the disk space that is left.
- */
+/* Sets `disk_short` if there are detached segments and the free disk space is less than one
+ * segment_size for each of them, plus a margin. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns the segment's mapping for reading, and keeps the resident set of these mappings small. */
@@ -82,7 +82,8 @@ void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segm
 /* Stores a mark in the frame at `position`. Its segment must have a record. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
-/* Stores a mark with the next mark number. The next commit makes it take effect. */
+/* Marks a frame as settled, using the next mark number (see held.c). The mark takes effect when the
+ * consumer record is next committed. */
 void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position);
 
 /* Moves a marked entry from the ack window to its segment's record. Its seq must be higher than

@@ -169,7 +169,7 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     consumer->held.emptied = consumer->held.unfreed;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
-    else /* Any extra items were settled, but corruption made their marks read as held. */
+    else /* Corruption can make a settled item appear held. Count such items as unsettled again. */
         record->totals.settled_items -=
             mpq_min64(record->held_items - expected, record->totals.settled_items);
     if (record->held_items != expected)

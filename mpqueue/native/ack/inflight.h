@@ -33,7 +33,9 @@
 struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* when other items stop waiting for a suspect */
-    uint64_t exclusion_end_ns; /* when the other items of its crash stop waiting for a suspect */
+    /* When other items that were in flight during a crash stop waiting for the suspect to
+     * finish. */
+    uint64_t exclusion_end_ns;
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
     uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
@@ -71,7 +73,9 @@ struct mpq_consumer {
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq or original seq */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
-    uint64_t shared_expiry; /* Leases up to this deadline expire together with another one. */
+    /* A lease with this deadline or an earlier one counts as expiring together with another lease,
+     * so the expiry is not attributed to its item. See retry/lease.c. */
+    uint64_t shared_expiry;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* Every deadline in `delays` is later than this time. */
     struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
@@ -89,7 +93,8 @@ struct mpq_consumer {
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a half-empty segment. */
     /* The number of items that compaction has moved since the last delivery, counting every batch
-     * of moves as full. A reserve stops compacting once this reaches the number that it wants. */
+     * of moves at its maximum size. A reserve stops compacting once this reaches the number of
+     * items that its caller requested. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */

@@ -56,8 +56,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file keeps its large folios under its next generation number. Raise large_body_generation
-     * to include that number, in case the policy changes before then. */
+    /* The file's large folios (multi-page units of the page cache) keep it slow to flush after it
+     * is reused under a new generation number. Raise large_body_generation to include that number,
+     * in case the policy changes before then. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;

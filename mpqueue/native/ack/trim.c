@@ -11,8 +11,8 @@
  * I3. No hole is made while a zero-copy view, a backup or a hard link may need the settled frames.
  *     The segment then keeps its share of max_segments, and each reclamation tries again. A corrupt
  *     segment gets no holes either, but counts as trimmed.
- * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file too
- *     late can therefore tell that it was trimmed. */
+ * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file
+ *     after that test can therefore tell that the segment was trimmed. */
 #include "ack/trim.h"
 
 #include <errno.h>
@@ -30,7 +30,7 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    uint64_t settled_marks; /* the number that both cursor slots have committed */
+    uint64_t settled_marks; /* the highest mark number that both cursor slots have committed */
     uint64_t min_hole; /* in bytes */
 };
 
@@ -101,7 +101,9 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
     if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
     } else if (holes && !shared) {
-        shared = !is_private(trim); /* A new backup may have copied the old state words. */
+        /* Check again, because a backup that started after the first check may have copied the
+         * frames before they were marked as holes. */
+        shared = !is_private(trim);
         if (!shared)
             visit_holes(trim, release_hole);
     }

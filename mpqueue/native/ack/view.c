@@ -15,7 +15,8 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
-/* Returns true if long jobs may be keeping too many segments before `generation` on disk. */
+/* Returns true if slow items may be keeping the segments before `generation` on disk, and either
+ * the disk is nearly full or those segments use a quarter of max_segments. */
 static bool space_is_short(const struct mpq_consumer *consumer, uint64_t generation)
 {
     const struct mpq_control *control = consumer->queue->control;

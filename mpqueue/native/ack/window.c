@@ -30,9 +30,10 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
     return entry;
 }
 
-/* Returns true if the read position is far ahead of the entry, and items in flight take up at most
- * half of the space in between. Far means two segments, or one if max_segments is too low for two.
- * A large batch that is in flight is not held, because holding it would free nothing. */
+/* Returns true if the entry should be held so that later segments can be reclaimed. For that, the
+ * read position must be at least two segments ahead of the entry, or one if max_segments allows no
+ * further segment. Items in flight must also take up at most half of the space in between. A large
+ * batch that is in flight is not held, because holding it would free nothing. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);

@@ -1,4 +1,4 @@
-/* copies.c - Deliver the copies that compaction made in the place of their originals.
+/* copies.c - Keep the delivery order of the delayed items that compaction copied to the tail.
  *
  * The ready heap orders a copy by the seq of its original, but a copy enters the heap only when the
  * scan reaches it. The scan therefore runs ahead when the order depends on an unread copy.
@@ -21,7 +21,8 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Only delayed puts can have equal due times, because each nack computes its own. */
+    /* Only items that were put with a delay can share a due time, because each nack computes a
+     * separate due time. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);

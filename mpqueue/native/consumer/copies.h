@@ -1,5 +1,5 @@
-/* copies.h - Deliver the copies that compaction made in the place of their originals. The caller
- * holds consumer->mutex and has armed a SIGBUS guard. */
+/* copies.h - Keep the delivery order of the delayed items that compaction copied to the tail. The
+ * caller holds consumer->mutex and has armed a SIGBUS guard. */
 #ifndef MPQ_CONSUMER_COPIES_H
 #define MPQ_CONSUMER_COPIES_H
 

@@ -67,7 +67,8 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Returns true if the range has items whose puts are unfinished. */
+/* Returns true if the scan cannot reach the end of `range`, a range of seqs, because a put has not
+ * been published or flushed yet. */
 static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -77,7 +78,8 @@ static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_
     return consumer->read_seq < range->end && (consumer->blocked_on_claim || unflushed);
 }
 
-/* Finds the next item in the range and sets range->next. Repeated failures come last. */
+/* Finds the next ready item in a range of seqs, and sets range->next to the value at which the next
+ * call continues. Items that have failed repeatedly come last (see ack/fairness.c). */
 static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range *range,
                                 struct mpq_scan_result *out, struct mpq_error *error)
 {

@@ -58,7 +58,8 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
     return STEP_CONTINUE;
 }
 
-/* Returns STEP_ITEM, unless the item has failed repeatedly and so goes after others. */
+/* Handles an item that is due, and normally returns STEP_ITEM. An item that has failed repeatedly
+ * is added to the ready heap instead, so that the scan can deliver other items first. */
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {

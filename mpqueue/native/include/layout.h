@@ -76,11 +76,12 @@
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_SETTLED 0x69u
 /* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
- * mean that there is no due time. Any value except 0 also means that the last attempt is confirmed
- * (see ack/attempts.c). */
+ * mean that there is no due time. Any value except 0 also means that the last attempt is confirmed:
+ * no other item can have caused it to fail (see ack/attempts.c). */
 #define MPQ_MARK_DUE_SHIFT 26
-/* The state of a settled frame that begins a hole in a trimmed segment. The rest of the state word
- * holds 4 check bits and the size of the hole divided by 32. Readers treat a hole as padding. */
+/* The state of the first frame of a hole. A hole is a series of settled frames whose disk blocks
+ * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
+ * the hole divided by 32. Readers treat a hole as padding. */
 #define MPQ_HOLE 0x96u
 
 #define MPQ_STATE(inc, code) (((uint64_t)(inc) << 8) | (uint64_t)(code))
@@ -184,10 +185,12 @@ struct mpq_roll {
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
-    /* 1 once the segment has left the ring and its file remains, for held items or for reuse. Later
-     * segments may have been reclaimed. Recovery needs this only if the cursor file is lost. */
+    /* Set to 1 when the window start has passed this segment but the file stays on disk, because it
+     * has held items or will be reused. Later segments may then be reclaimed before this one.
+     * Recovery reads this field only if the cursor file is lost. */
     uint64_t detached;
-    /* 0 until the segment is trimmed. Then the number of bytes that count toward max_segments. */
+    /* 0 until the segment is trimmed. After that, the number of bytes that count toward
+     * max_segments. Trimming frees the disk blocks of a segment's settled frames. */
     uint64_t trimmed_bytes;
     uint64_t reserved[5];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
@@ -260,7 +263,7 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-/* the UUID of a queue from which this backup was copied, directly or through other backups */
+/* Identifies a queue from which this backup was copied, directly or through other backups. */
 struct mpq_previous_uuid {
     uint8_t uuid[16]; /* used in the ids of items that were put into that queue */
     uint64_t epoch; /* last epoch in which the UUID was in use */
@@ -356,7 +359,9 @@ struct mpq_cursor_slot {
     uint64_t number; /* incremented by every write */
     uint8_t uuid[16];
     uint64_t window_start;
-    uint64_t window_position; /* of the frame at the window start, or of the end of the data */
+    /* Position of the frame at the window start, or of the end of the data if there is no such
+     * frame. */
+    uint64_t window_position;
     uint64_t next_seq; /* high-water mark of the sequence numbers issued */
     uint64_t durable_position; /* durable watermark */
     uint64_t epoch;
@@ -486,8 +491,8 @@ struct mpq_window_word {
 /* The attempts table has one word per item in the ack window, at index seq modulo window_items. It
  * applies to items without a mark. The low 16 bits count deliveries. The next 47 bits are a tag
  * that holds the low bits of the item's sequence number. If the tag belongs to another item, the
- * count is taken to be 0. The top bit means that the last attempt is confirmed (see
- * ack/attempts.c). */
+ * count is taken to be 0. The top bit means that the last attempt is confirmed: no other item can
+ * have caused it to fail (see ack/attempts.c). */
 #define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
@@ -576,8 +581,10 @@ struct mpq_control {
     /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
      * limit on segments, and receives the items that the consumer moves to the tail. */
     _Atomic uint64_t spare_generation;
-    /* How many of max_segments the detached segments take up. Trimmed segments count by their
-     * trimmed_bytes. The total is rounded up, so it is 0 only if no segment is detached. */
+    /* The size of the detached segments, in whole segments, which counts toward max_segments. A
+     * segment is detached if it stays on disk for its held items while later ones are reclaimed. A
+     * trimmed segment contributes only its trimmed_bytes. The total is rounded up, so it is 0 only
+     * if no segment is detached. */
     _Atomic uint64_t held_segments;
     /* Options that can change while the queue is open. They are not read atomically as a group. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
@@ -664,7 +671,7 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
-    /* No frame at or after this position has a due time. It changes with each delayed put. */
+    /* No frame at or after this position has a due time. Each delayed put advances the position. */
     _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */

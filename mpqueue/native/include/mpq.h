@@ -346,7 +346,7 @@ struct mpq_item {
     struct mpq_segment *segment; /* the caller must release it; NULL if the item was copied */
 };
 
-/* Caller-owned memory that receives copies of reserved items for as long as they fit. For small
+/* A buffer, owned by the caller, into which reserved items are copied until it is full. For small
  * items, copying is cheaper than holding a reference to the segment. */
 struct mpq_buffer {
     uint8_t *data;
@@ -379,14 +379,15 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
-/* Restricts a reserve to the seqs from `first` up to, but not including, `end`. A copy that
- * compaction made counts with the seq of its original. */
+/* Restricts a reserve to the seqs from `first` up to, but not including, `end`. If compaction has
+ * moved an item to the tail, the item's original seq decides whether it is in the range. */
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
     /* After MPQ_EMPTY, these outputs say why the range may still have undelivered items. */
-    bool incomplete; /* A put is unfinished. */
-    bool isolating; /* A suspect withholds the other items. */
+    bool incomplete; /* A put that may be in the range is not yet published or flushed. */
+    /* Items are waiting while one that may have caused a failure is retried alone. */
+    bool isolating;
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
  * fits. range->first must be 0 or the `next` of an earlier call. A NULL range allows
@@ -422,8 +423,8 @@ struct mpq_run {
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
- * yet. mpq_ack_up_to does not ack a prefetched item, and its lease starts again when the flag is
- * cleared. Returns false if the delivery has ended. */
+ * yet. mpq_ack_up_to does not ack a prefetched item. Clearing the flag restarts the item's lease.
+ * Returns false if the delivery has ended. */
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
 /* Returns whether the queue has a lease_timeout. The consumer must be open. */
@@ -434,9 +435,10 @@ bool mpq_grants_leases(const struct mpq_consumer *consumer);
  * mpq_count_attempt before it nacks, delays or dead-letters the item. `max_attempts` replaces the
  * queue's option for this consumer. */
 void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
-/* Delivers all items in seq order, except those that were put with a delay. To that end, the retry
- * delays that earlier consumers set are ignored, deliveries have no lease, and isolation has no
- * time limit. Call this before the first reserve. */
+/* Makes the consumer deliver all items in seq order, except those that were put with a delay. The
+ * consumer then ignores the retry delays that earlier consumers set, and grants no leases. When an
+ * item is retried alone (see retry/isolation.c), the others wait without a time limit. Call this
+ * before the first reserve. */
 MPQ_CHECKED mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
 /* Declares that an error is ending the application. After the consumer is closed, its items in
  * flight are then treated as if it had crashed. */
@@ -444,8 +446,8 @@ void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
                                          uint64_t token, struct mpq_error *error);
-/* Sets *at_end to true if the queue is sealed or this handle was shut down, and all remaining items
- * are in flight. */
+/* Sets *at_end to true if two conditions hold: the queue is sealed or this handle was shut down,
+ * and every remaining item is in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
 /* Performs the work that mpq_reserve_try could not do without waiting, and then sleeps for at most
@@ -564,8 +566,9 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
                                    struct mpq_error *error);
-/* Excludes a reserved dead letter from a redrive. The dead letter stays in flight until the
- * consumer closes, and this delivery does not count as an attempt. */
+/* Leaves a reserved dead letter in the dead-letter queue while mpq_redrive moves the others. The
+ * dead letter stays in flight until the consumer closes, and this delivery does not count as an
+ * attempt. */
 MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
 /* Nacks all items in flight. Their tokens become stale. */
@@ -663,8 +666,8 @@ struct mpq_event_info {
 uint32_t mpq_events_take(struct mpq_queue *queue, struct mpq_event_info *info);
 
 const uint8_t *mpq_uuid(const struct mpq_queue *queue); /* returns the queue's 16-byte UUID */
-/* Returns the UUID that a queue shares with its backups. Deduplication state and encrypted items
- * are bound to it. */
+/* Returns the UUID that a queue shares with its backups. The hashing of deduplication keys and the
+ * encryption of items depend on this UUID. */
 const uint8_t *mpq_files_uuid(const struct mpq_queue *queue);
 /* Returns the 16-byte UUID in the ids of items put during `epoch`. It is valid until mpq_free. */
 const uint8_t *mpq_item_uuid(const struct mpq_queue *queue, uint64_t epoch);

@@ -14,8 +14,8 @@
  * I1. A flush takes its number before the snapshot, and the snapshot before msync.
  * I2. flush_mutex is held from the poison check until a failure is recorded, because the kernel
  *     reports a write error only once per open file description.
- * I3. The first flush through a mapping marks the pages that predate it dirty again, because a new
- *     mapping is not notified of earlier write errors.
+ * I3. The first flush through a mapping also rewrites the unflushed pages that were modified before
+ *     the mapping was created, because a new mapping is not notified of earlier write errors.
  *
  * Model: tests/models/spin/flush.pml. */
 #include "log/flush.h"
@@ -152,7 +152,8 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
     const struct mpq_tail_snapshot tail = mpq_tail_read(control);
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
     uint64_t watermark = atomic_load_explicit(&control->durable_position, memory_order_acquire);
-    /* Acked frames are flushed too, because a crash can undo acks that are not yet durable. */
+    /* Start at the watermark even if the frames after it are already acked, because a power cut can
+     * undo acks that are not yet durable. */
     snap->from = watermark;
     snap->tail = tail.position;
     snap->complete = tail.position;
@@ -194,9 +195,11 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
                                  memory_order_relaxed);
 }
 
-/* If a small flush enters a new chunk of the file, marks the rest of the chunk dirty and returns
- * its end. Otherwise returns `to`. The first write to a preallocated block makes the filesystem
- * commit its journal, so writing the blocks in groups saves that commit in most flushes. */
+/* Returns the offset at which a flush of the bytes [from, to) should end, which is normally `to`.
+ * The file is divided into chunks of up to WRITE_AHEAD_BYTES. If a small flush crosses into a new
+ * chunk, this function marks the rest of that chunk dirty and returns the chunk's end. The first
+ * write to a preallocated block makes the filesystem commit its journal, so writing a whole chunk
+ * at once avoids that commit in most flushes. */
 static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     const uint64_t chunk =

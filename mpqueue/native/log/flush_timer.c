@@ -136,9 +136,9 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* Once the interval has passed, a put flushes its own items, so the next deadline is at least
-     * one interval away. The wait has an upper limit, because another process can change the
-     * options. */
+    /* If the interval has already passed, the next put flushes its own items, so no flush can
+     * become overdue for at least another interval. The consumer's wait is limited to about
+     * MPQ_WAIT_INTERVAL_NS, because another process can change the options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

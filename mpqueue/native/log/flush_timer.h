@@ -20,7 +20,7 @@ void mpq_flush_if_due(struct mpq_queue *queue);
  * if the policy is not interval. */
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue);
 
-/* Starts the timer if a new handle finds unsynced items. */
+/* Starts the timer thread of a newly opened handle if the queue has items that need a flush. */
 void mpq_interval_open(struct mpq_queue *queue);
 
 /* Stops the timer permanently and waits for its thread. */

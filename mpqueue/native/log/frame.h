@@ -115,10 +115,10 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
                                uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                                struct mpq_frame_info *info);
 
-/* Finds a run of padding frames that ends exactly at `end`. Returns the offset of the run, or 0 if
- * there is none, and stores its first sequence number in *seq. If the data before the padding is
- * corrupt, the caller must not count the sequence numbers that the padding skips as lost, because
- * they were already settled when the padding was written. */
+/* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
+ * and stores its sequence number in *seq, or returns 0 if there are none. A caller that skips
+ * corrupt data before the padding must count only the items below *seq as lost. The items that the
+ * padding replaced were already settled when it was written. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 
@@ -127,8 +127,8 @@ uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_s
 uint64_t mpq_original_seq(const struct mpq_queue *queue, const uint8_t *ext, size_t ext_length,
                           uint64_t seq);
 
-/* Returns the due time of the item's retry or else of its put, in ns since 1970, or 0 if there is
- * none. */
+/* Returns the time before which the item must not be delivered, in ns since 1970, or 0 if there is
+ * none. The due time of a retry takes precedence over one that was set by the put. */
 uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
                        const struct mpq_frame *header);
 

@@ -6,7 +6,7 @@
 
 struct mpq_mark {
     bool present; /* If this is false, the other fields are 0. */
-    bool confirmed; /* see ack/attempts.c */
+    bool confirmed; /* no other item can have caused the last failure; see ack/attempts.c */
     uint16_t attempts;
     uint64_t due; /* due time of a retry, in ns since 1970, or 0 */
     uint64_t number; /* the mark number of a settled item, or 0 */
@@ -20,8 +20,9 @@ struct mpq_mark mpq_mark_decode(uint64_t state);
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
 uint64_t mpq_mark_settled(uint64_t number);
 
-/* Returns true if an item below the window start is held. `settled_marks` must come from the same
- * consumer record or cursor slot as the window start. */
+/* Returns true if the state word of an item below the window start shows that the item is held,
+ * which means that it is not settled yet. `settled_marks` must come from the same consumer record
+ * or cursor slot as the window start. */
 bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks);
 
 /* Convert between the size of a hole in bytes and the state word of its first frame. Decoding

@@ -464,9 +464,9 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Returns true if segment `generation` may receive copies of items. Copies may use two segments
- * more than producers. One is enough to compact a half-empty segment, but a crash can leave the
- * first spare segment partly unused. */
+/* Returns true if segment `generation` may receive copies of items. Copies may exceed the
+ * producers' limit by two spare segments. Compacting a half-empty segment needs only one, but a
+ * crash can leave that one partly unused, so there is a second. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
@@ -722,8 +722,8 @@ static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
     (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
 }
 
-/* The message lists preallocated empty segments separately, because they count toward the limit but
- * may be too small for the item. */
+/* The error message counts preallocated empty segments separately, because they count toward the
+ * limit but may be too small for the item. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error)
 {

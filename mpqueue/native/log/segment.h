@@ -41,8 +41,9 @@ void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
 bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segment,
                    struct mpq_roll *roll);
 
-/* Records in the segment that later segments may be missing, without syncing it. Returns false if
- * `segment` is NULL or has no valid roll record. */
+/* Sets `detached` in the roll record, which tells recovery that later segments may have been
+ * reclaimed before this one. The change is not synced. Returns false if `segment` is NULL or has no
+ * valid roll record. */
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
 
 /* Stores trimmed_bytes in the roll record. Returns false if the record is unreadable. */
@@ -64,7 +65,8 @@ mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uin
 mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                      const struct mpq_call *call, struct mpq_error *error);
 
-/* Returns the number of bytes with which a detached segment counts toward max_segments. */
+/* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
+ * that stays on disk for its held items while later segments are reclaimed. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
 
 /* Sets control->held_segments from the sum of mpq_detached_bytes() over the detached segments. */
@@ -78,11 +80,11 @@ uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error);
 
-/* Returns true if producers may use the segment. */
+/* Returns true if max_segments allows producers to use segment `generation`. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns true if the segment is reserved for copies of items. Producers can use it once enough
- * older segments have been reclaimed. */
+/* Returns true if the segment is reserved for the copies that move existing items to the tail.
+ * Producers can use it once enough older segments have been reclaimed. */
 static inline bool mpq_ring_is_spare(const struct mpq_queue *queue, uint64_t generation)
 {
     return MPQ_UNLIKELY(mpq_load(queue->control->spare_generation) >= generation) &&
@@ -98,7 +100,7 @@ static inline struct mpq_ring_entry *mpq_ring_at(const struct mpq_queue *queue, 
 static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    /* SYNC prepared: this acquire pairs with the release in mpq_segment_prepare. */
+    /* SYNC prepared: this acquire pairs with the release in build() in segment.c. */
     uint64_t state = atomic_load_explicit(&entry->state, memory_order_acquire);
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
 }

@@ -1,7 +1,8 @@
 /* sigterm.c - Let the interval policy's timers flush before SIGTERM kills the process.
  *
  * SIGTERM ends processes routinely: multiprocessing.Pool sends it to its idle workers at the end of
- * a `with` block. No exit handler runs then, and no other process knows that a flush is due.
+ * a `with` block. No exit handler runs then, so without a consumer, the items that the process put
+ * could remain unflushed.
  *
  * I1. The handler replaces only the default action, and the process still dies from SIGTERM.
  * I2. The handler waits only a limited time for the timers, because the thread that it interrupted

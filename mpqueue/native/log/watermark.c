@@ -73,7 +73,7 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
         return 0;
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
     if (segment == NULL)
-        return 0; /* Without the record, recovery only knows less about what was flushed. */
+        return 0; /* The record is optional, so this is not an error (see I3). */
     /* Writers take no lock, so this store may overwrite a newer record from another process. To
      * repair that, store the record again for as long as the watermark keeps changing. */
     uint64_t stored;

@@ -9,8 +9,8 @@
  *
  * I1. pwrite() is used only on the file that is mapped, and never extends that file. In any other
  *     case, and after an error, the body is written through the mapping.
- * I2. control->large_body_generation covers every file that pwrite() was used on, so that
- *     reclamation can avoid reusing it. */
+ * I2. control->large_body_generation is at least the generation of every segment that was written
+ *     with pwrite(), so that reclamation can avoid reusing those files. */
 #include "producer/body.h"
 
 #include <fcntl.h>

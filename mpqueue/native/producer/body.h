@@ -5,7 +5,8 @@
 #include "include/mpq.h"
 #include "shm/handle.h"
 
-/* From this size on, the system calls cost less than the page faults that they avoid. */
+/* Bodies of at least this size are written with pwrite(), because the system calls then cost less
+ * than the page faults that they avoid. */
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
 /* Stores `length` bytes at `offset` in a segment. The caller has claimed that range, has armed a

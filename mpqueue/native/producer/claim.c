@@ -217,9 +217,10 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. The
- * first segment of an empty ring is small, so that a queue with few items takes little disk space.
- * That segment still counts toward max_segments, so this applies only if the limit is generous. */
+/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. If no
+ * segment is in use, the new one is small, so that a queue with few items takes little disk space.
+ * A small segment counts as a whole one toward max_segments, so it is used only if max_segments is
+ * at least SMALL_SEGMENT_MIN_RING. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -407,7 +408,8 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
 /* Implements mpq_claim. The `stuck` case arises when an item is larger than segment_size, and
  * preallocated segments that are too small for it have used up max_segments. The tail is then moved
  * through those empty segments so that they can be reclaimed. Otherwise the put would have to wait
- * until smaller items had filled them. */
+ * until smaller items had filled them. MPQ_CLAIM_ROLL also uses the `stuck` case to move the
+ * tail. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,

@@ -6,7 +6,8 @@
 #include "shm/lock.h"
 #include "shm/sigbus.h"
 
-#define MPQ_SMALL_SEGMENT_BYTES (512u * 1024u) /* used instead of segment_size to save space */
+/* The size of a new segment when the queue is unused or idle, or the disk is nearly full. */
+#define MPQ_SMALL_SEGMENT_BYTES (512u * 1024u)
 
 enum mpq_need {
     MPQ_NEED_NOTHING,

@@ -1,6 +1,7 @@
 /* dedup.c - Deduplicate puts against the last key_window deduplication keys.
  *
- * These keys are called the window in this file.
+ * In this file, "the window" means these keys. "The window start" is unrelated: it is the first
+ * sequence number in the consumer's ack window.
  *
  * The control file stores key hashes in a ring, numbered in sequence order. Each hash bucket
  * chains its keys from newest to oldest. A lookup stops at the first key outside the window, so
@@ -187,9 +188,9 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The window start, oldest segment and durable watermark, as read before a lookup. The consumer
- * invalidates a gap's key before the window start passes the gap, so reading the window start first
- * guarantees that the lookup sees every such key as invalid. */
+/* The window start, oldest segment and durable watermark, as read before a lookup. If a put failed
+ * and left a gap, the consumer invalidates that put's key before the window start passes the gap.
+ * The window start is read first, so the lookup never mistakes a gap below it for an item. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };

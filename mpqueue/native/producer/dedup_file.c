@@ -1,7 +1,8 @@
 /* dedup_file.c - Persist deduplication keys. A key is first stored in its item's frame, and is
  * copied to the `keys` file before that frame is reclaimed.
  *
- * I1. A frame whose key is in the window is reclaimed only after the key is durable in the file.
+ * I1. If a frame's key is among the newest key_window keys, the frame is reclaimed only after the
+ *     key is durable in the file.
  * I2. Only the keys of items below the window start are written, and recovery ignores any others in
  *     the file. Otherwise a key could survive a power cut in which its item was lost.
  * I3. Each record has its own checksum. A corrupt record loses only its own key, so one
@@ -160,8 +161,8 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;
-    /* Also write the slots of keys that left the window before they were saved. They are written as
-     * zeros, which erases the older records that the file still has in those slots. */
+    /* Some keys may have expired before they were saved, because key_window newer keys were added.
+     * Write zeros to their slots, to erase the older records that the file still has there. */
     const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

@@ -228,9 +228,10 @@ static bool is_empty(const struct mpq_queue *queue)
 /* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
  *
  * If the disk has no room, other sizes are tried, because the tail's segment can be reclaimed only
- * after the tail has left it. A full-size segment may still succeed by reusing a kept file. The
- * last free blocks are only for copies, which can free more space than they take, and for an empty
- * queue, in which no ack can free space. _model/sizing.py has the same sizes. */
+ * after the tail has left it. A full-size segment may still succeed by reusing a kept file.
+ * SMALLEST_SEGMENT_BYTES can take the disk's last free blocks, so it is tried in only two cases:
+ * for copies of items, which can free more space than they take, and for an empty queue, in which
+ * no ack can free space. _model/sizing.py has the same sizes. */
 static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,
@@ -328,7 +329,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                 status = MPQ_FULL;
             }
         }
-        if (status == MPQ_OK) /* A corrupt control file could make every attempt fail. */
+        /* Check the control file before retrying, because corruption could make every attempt
+         * fail. */
+        if (status == MPQ_OK)
             status = mpq_check_control(queue, error);
         if (status != MPQ_OK)
             break;

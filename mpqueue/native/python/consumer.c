@@ -75,7 +75,7 @@ static int operation_wait(struct consumer_object *self, enum operation operation
 
 /* ---- reserving ------------------------------------------------------------------------------- */
 
-/* Small bodies are copied through a stack buffer, and larger ones directly into their object. */
+/* A small body is copied through a stack buffer, and a larger one directly into a bytes object. */
 inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range)
 {
     for (;;) {

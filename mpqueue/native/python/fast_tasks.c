@@ -18,7 +18,9 @@ struct tasks_object {
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long thread;
     pid_t pid;
-    uint64_t delivered, finished; /* the calls since the fast path was last closed */
+    /* The numbers of get() and task_done() calls that the fast path has served since it was last
+     * closed. */
+    uint64_t delivered, finished;
 };
 
 /* ---- conditions ------------------------------------------------------------------------------ */
@@ -151,7 +153,8 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
     } else if (item && typed_decode((struct typed_object *)item) == 0) {
         value = Py_NewRef(((struct typed_object *)item)->value);
     }
-    /* Reserving and decoding can run Python code and other threads, so check I1 again. */
+    /* Reserving and decoding can run Python code and other threads, so check invariant I1 (see the
+     * top of this file) again. */
     if (!value) {
         report_failure(tasks);
     } else if (LIKELY(is_open_here(tasks) && !tasks->item)) {
@@ -221,7 +224,8 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
     if (!state || !PyArg_ParseTuple(args, "O!kOOO:_open_fast_path", state->consumer_type, &consumer,
                                     &thread, &caller, &finisher, &nowait))
         return NULL;
-    /* gevent replaces threading.get_ident() with a function that identifies greenlets. */
+    /* The fast path stays closed if `thread` is not the real thread ID. That happens under gevent,
+     * which replaces threading.get_ident() with a function that identifies greenlets. */
     if (thread == PyThread_get_thread_ident() && !self->consumer) {
         field_replace(&self->caller, Py_NewRef(caller));
         field_replace(&self->finisher, Py_NewRef(finisher));

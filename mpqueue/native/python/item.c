@@ -365,7 +365,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         (void)item_abandon(self, MPQ_CAUSE_ITEM);
         self->settled = 1;
     } else if (task_cancellations(self->role->state) > self->cancellations && is_shutdown(NULL)) {
-        /* The block caught the cancellation of a shutdown, so its work may be unfinished. */
+        /* The task was canceled for a shutdown and the `with` block caught the cancellation, so its
+         * work may be unfinished. */
         (void)item_abandon(self, MPQ_CAUSE_NONE);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {
@@ -474,8 +475,9 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* Remember the key only if a put with it could lose the job. It cannot if the item stays
-     * queued, or if the item is stored under another key. */
+    /* Remember the key so that put_retry.c can refuse a retry that would be discarded as a
+     * duplicate. That is unnecessary if the item was settled without an ack, or if it is stored
+     * under a different key. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));

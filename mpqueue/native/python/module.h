@@ -456,7 +456,8 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 
 /* Returns a new bytes object for Item.key, and remembers that object for retry_key_refuse(). */
 PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
-/* These functions raise ValueError and return -1 if the put is a retry that would be lost. */
+/* These functions raise ValueError and return -1 if the put retries an item but would be discarded
+ * as a duplicate of that item. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq);
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
@@ -617,11 +618,13 @@ PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);
  * `error` may be any object. The Python error indicator must be clear. */
 bool is_shutdown(PyObject *error);
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
-/* Returns true if `error` may be ending the `with` blocks of several items. Never raises. */
+/* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
+ * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
 /* Returns how often the current asyncio task was canceled, or 0 outside a task. Never raises. */
 int task_cancellations(struct state *state);
-/* Releases the items in flight whose delivery must not count. Call it just before closing. */
+/* Releases each in-flight item whose processing never started, or all of them during a shutdown,
+ * without counting an attempt. Call this function just before closing. */
 void items_refund(struct handle *handle);
 
 static inline void item_link(struct item_object *item)

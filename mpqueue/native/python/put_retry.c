@@ -33,7 +33,8 @@ PyObject *retry_key_remember(struct state *state, PyObject *key, const char *pat
     PyObject *previous = last_key(state, path);
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
-    /* Return a copy with an identity of its own, because Python shares one-byte objects. */
+    /* A retry is recognized by the identity of its key, so return a new object. Python would
+     * otherwise use one shared object for all equal one-byte keys. */
     const Py_ssize_t size = PyBytes_Size(key);
     PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
     if (!copy)

@@ -163,7 +163,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
     if (timeout == 0)
         linger = 0;
     bool lingering = false, last = false;
-    uint64_t worked_at = 0; /* the number of items collected when the consumer last did work */
+    uint64_t worked_at = 0; /* collector->got at the last call of wait_for_items() */
     while (collector->got < collector->wanted && !collector_at_byte_limit(self, collector)) {
         if (collector->got && !lingering) {
             lingering = true;
@@ -182,7 +182,8 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             break;
         if (step == STEP_CONTINUE)
             continue;
-        /* Compaction may run once between two chunks, so that it does not cut the batch short. */
+        /* If the core has to move items before it can deliver more, let wait_for_items() do so once
+         * between two chunks. The batch would otherwise end early. */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

@@ -381,7 +381,8 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     return Py_NewRef(object);
 }
 
-/* Returns true if the application left a loop over the batch before an unsettled item. */
+/* Returns true if the application started a loop over the batch, and an item that the loop did not
+ * reach is still unsettled. */
 static bool has_unread_item(const struct reserved_object *self)
 {
     for (size_t i = self->reached; self->iterated && i < self->count; i++)

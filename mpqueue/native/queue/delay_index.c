@@ -193,7 +193,8 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
     index->count = kept;
 }
 
-/* Finds when the first scanned item that is ready or in flight became ready. */
+/* Finds the first item below `read_position` that is ready or in flight, and sets pass->ready_since
+ * to the time at which it became ready. */
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     const uint64_t position = mpq_load(pass->queue->control->active_held_position);
@@ -206,7 +207,9 @@ static void check_scanned(struct pass *pass, uint64_t read_position)
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
     if (iter.segment != NULL && mpq_frame_next(pass->queue, &iter) && skip_if_delayed(pass, &iter))
-        pass->ready_since = pass->now; /* The due time in a mark is rounded up. */
+        /* The consumer no longer treats the item as delayed. It only appears delayed, because the
+         * due time in a mark is rounded up. */
+        pass->ready_since = pass->now;
 }
 
 static uint64_t summarize(struct pass *pass, uint64_t holder)

@@ -9,7 +9,7 @@
 struct mpq_loss_bounds {
     uint64_t accepted; /* number of items that were ever put, or 0 if unknown */
     uint64_t position; /* tail position if the file belongs to the current boot, or 0 */
-    uint64_t window_start, window_position; /* 0 to take them from the cursor file */
+    uint64_t window_start, window_position; /* 0 if the cursor file's values must be used */
     uint64_t held_items, settled_marks; /* valid if window_start is not 0 */
     uint64_t settled;
     bool settled_known;

@@ -6,8 +6,8 @@
  * the previous control file, so that a rebuild of a complete queue needs no free space.
  *
  * A rebuild also upgrades a queue of format 1, whose segments are valid as they are. The upgrade
- * takes effect when meta is written. A cursor slot of either format can be read before and after
- * that.
+ * takes effect when meta is written. The rebuild accepts a cursor slot of either format, so it can
+ * resume an interrupted upgrade.
  *
  * I1. Unreadable data is not destroyed.
  * I2. The result is durable before the new control file is installed. After a crash during the
@@ -37,7 +37,8 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
 {
     struct mpq_queue *queue = r->queue;
     mpq_status status = MPQ_OK;
-    /* On a full disk, mpq_rebuild_commit() first frees space for a lost cursor file. */
+    /* A rebuild in memory means that the disk is full. A missing or short cursor file is then
+     * recreated later, by mpq_rebuild_commit(), which first frees space for it. */
     if (queue->control_buffer != NULL)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
     if (r->options->dry_run || r->cursor_missing_bytes != 0) { /* Do not create or extend it. */

@@ -73,7 +73,8 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Counts the held items below the window start, and lists their segments in r->held. */
+/* Counts the held items, which are the unsettled items below the window start, and lists their
+ * segments in r->held. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 
@@ -81,12 +82,12 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
-/* If the newest cursor slot has format 1, brings that slot up to date in memory and loads the
- * attempts into the attempts table. */
+/* If the newest cursor slot has format 1, loads the items' attempt counts into the attempts table.
+ * If the previous control file is current, also copies its acks into the in-memory slot. */
 mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *boot_id,
                                      struct mpq_error *error);
 
-/* Stores the attempts of format 1 in durable marks. */
+/* Durably stores the attempt counts of a format 1 queue as marks in the items' frames. */
 mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 

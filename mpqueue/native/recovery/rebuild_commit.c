@@ -212,9 +212,10 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
     mpq_segments_evict_all(queue);
 }
 
-/* Adds the settled segments below `oldest` to r->held, so that the `retain` option survives a
- * reboot. They become detached segments, which the consumer frees when their period has ended. If
- * they do not all fit, the newest are kept. RETAIN_MARGIN segments are left for producers. */
+/* Adds the fully settled segments below `oldest` to r->held, so that a rebuild does not delete
+ * segments that the `retain` option should keep. They become detached segments, which the consumer
+ * frees when their retention period has ended. If max_segments is too low for all of them, the
+ * newest are kept. RETAIN_MARGIN segments are left for producers. */
 static mpq_status retain_settled(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
 {
@@ -315,7 +316,7 @@ static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_gene
                           queue->path, files, (unsigned long long)(needed - space));
 }
 
-/* Creates the lost cursor file in the space of the unused segments. */
+/* Removes the unused segments to free disk space, and then recreates the lost cursor file. */
 static mpq_status replace_cursor(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                  uint64_t window_generation, struct mpq_error *error)
 {

@@ -224,7 +224,7 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
     mpq_store(queue->dedup->corrupt, key_list.corrupt);
     const uint64_t end = mpq_dedup_end_below(queue, 1, r->window_start);
     status = save_keys(queue, end, error);
-    /* If there is no space to replace a lost file, leave that to mpq_dedup_save(). */
+    /* If the disk has no space to recreate a lost `keys` file, mpq_dedup_save() does so later. */
     r->keys_unsaved = status == MPQ_NO_SPACE && queue->control_buffer != NULL &&
                       !mpq_dedup_file_is_complete(queue);
     if (r->keys_unsaved)

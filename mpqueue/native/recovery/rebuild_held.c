@@ -1,6 +1,8 @@
 /* rebuild_held.c - Count the held items below the window start during a rebuild.
  *
- * The cursor slot says how many items are held, and the marks say which ones (see ack/held.c).
+ * A held item is one that the window start has passed although it is not settled. The cursor slot
+ * records how many items are held, and a mark in each item's frame identifies them (see
+ * ack/held.c).
  *
  * I1. A segment that may contain a held item is not removed.
  * I2. Held items that cannot be found still count as unsettled, so that the consumer reports the
@@ -22,8 +24,8 @@ static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment,
         mpq_quarantine(r->queue, segment, from, to);
 }
 
-/* Quarantines a held item with a corrupt body and settles its mark. The item then counts as
- * missing. */
+/* Quarantines a held item with a corrupt body and marks its frame as settled. The item then counts
+ * as missing. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {

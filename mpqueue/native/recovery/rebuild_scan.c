@@ -426,8 +426,9 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Returns the index of the segment at which to start if there is no valid cursor slot. Segments
- * before the last detached one may have been reclaimed, so their absence is not a loss. */
+/* Returns the index of the segment at which to start if there is no valid cursor slot. This is the
+ * first segment after the last one whose roll record has `detached` set. Earlier segments may have
+ * been reclaimed, so their absence is not a loss. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {

@@ -1,9 +1,10 @@
 /* recover.c - Decide whether the first process to open a queue can reuse its control file.
  *
- * Each member holds a file lock on one byte of a range. The caller has locked that whole range, so
- * no other member is alive. The control file is current if it belongs to this queue and this boot,
- * its checksums are valid, and no valid item or ack exists after its tail. The page cache then
- * contains every write, and no scan is needed. Otherwise rebuild.c creates a new control file.
+ * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
+ * that whole range, so no other member is alive. The control file is current if it belongs to this
+ * queue and this boot, its checksums are valid, and no valid item or ack exists after its tail. The
+ * page cache then contains every write, and no scan is needed. Otherwise rebuild.c creates a new
+ * control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/recover.h"
@@ -157,8 +158,9 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
 
 /* ---- reusing the control file */
 
-/* Returns the generation at which the ring starts. Sets *any_held if the segments below the window
- * start may have held items, according to the control file or either cursor slot. */
+/* Returns the generation at which the ring (the consecutive segments up to the tail) starts. Sets
+ * *any_held if the segments below the window start may have held items, according to the control
+ * file or either cursor slot. */
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
                               bool *any_held, mpq_status *status, struct mpq_error *error)
 {
@@ -314,8 +316,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_status status = MPQ_OK;
     bool any_held;
     const uint64_t oldest = oldest_needed(queue, found, &any_held, &status, error);
-    /* Leave it to the next consumer to read the marks and to free the segments without held items.
-     */
+    /* If any item is held, keep the segments below `oldest`. The next consumer reads their marks
+     * and frees the segments that have no held items. */
     struct mpq_generations held = {.io = queue->io};
     for (uint32_t i = 0; any_held && i < found->count && found->list[i] < oldest; i++)
         if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))
@@ -354,8 +356,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_store(control->flush_done, 0);
     mpq_store(control->oldest_generation, oldest);
     mpq_members_clear(queue);
-    /* The next consumer must recreate a lost cursor file, even on a full disk. Give it the space of
-     * the spare segments. */
+    /* The next consumer must recreate a lost cursor file, even on a full disk. Free space for that
+     * file by removing the preallocated segments and the files kept for reuse. */
     const bool cursor_lost = mpq_cursor_missing_bytes(queue) != 0;
     if (active_gone)
         skip_missing_active(queue, found);

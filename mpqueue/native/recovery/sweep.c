@@ -1,6 +1,7 @@
 /* sweep.c - Remove the segment files that the queue no longer needs.
  *
- * I1. Only segments below the ring that have no held items are touched. */
+ * I1. A segment is removed or set aside for reuse only if it is older than `oldest`, the start of
+ *     the ring, and has no held items. */
 #include "recovery/sweep.h"
 
 #include "shm/handle.h"

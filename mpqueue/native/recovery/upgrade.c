@@ -1,8 +1,10 @@
 /* upgrade.c - Carry over the acks and attempts of a format 1 queue.
  *
- * Format 1 keeps both in the control file. Its cursor slot has an earlier copy of the acks, and
- * lists the attempts of some retried items. Neither includes an item's inherited attempts. The
- * upgrade uses the control file if it belongs to this boot, and converts the attempts to marks.
+ * Format 1 keeps acks and attempt counts in the control file. Its cursor slot has an earlier copy
+ * of the acks, and lists the attempt counts of some retried items. Neither file counts the attempts
+ * that an item had before it was moved to the tail, which are in its extension. The upgrade uses
+ * the control file if it was written since the last boot, and stores each count as a mark in the
+ * item's frame.
  *
  * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
  * I2. The marks are durable before the cursor and the control file are overwritten, and a repeated
@@ -143,7 +145,8 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
     return status;
 }
 
-/* Marks the delivered items of a segment. Returns false once it has passed the ack window. */
+/* Writes a mark with the attempt count into each unsettled item of the segment that has been
+ * delivered. Returns false on reaching an item beyond the ack window. */
 static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {
     struct mpq_frame_iter iter = {.segment = segment, .limit = UINT64_MAX};

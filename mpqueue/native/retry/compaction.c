@@ -8,9 +8,8 @@
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
  *     each compacted segment frees more space than its copies take.
  * I2. There is space for the copies, because one of the max_segments segments is reserved for them.
- * I3. A reserve that has a ready item waits for at most one batch of moves per BATCH_ITEMS items
- *     that it asks for.
- */
+ * I3. If an item is ready, compaction delays a reserve by at most one batch of moves for every
+ *     BATCH_ITEMS items that the caller requested. */
 #include "retry/compaction.h"
 
 #include "log/flush.h"
@@ -194,7 +193,8 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
         queue->io->free(queue->io, copies->items[i]);
     if (status == MPQ_OK)
         status = note_batch(consumer, copies, &error);
-    /* Settling an original overwrites its due time, so flush the copies under every policy. */
+    /* Acking the original of a moved item overwrites the due time in its mark, so flush the copies
+     * first under every durability policy. */
     if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
         status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)

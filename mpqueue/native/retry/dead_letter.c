@@ -274,9 +274,9 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
         mpq_event_post(queue, MPQ_EVENT_DEAD_LETTER_FAILED);
 }
 
-/* Gives an item whose move failed one more attempt, if the consumer is ordered. Later items must
- * not overtake it, because a sink would then discard it as a duplicate. Returns true if it did
- * so. */
+/* If the consumer has called mpq_keep_order(), gives one more attempt to an item that could not be
+ * dead-lettered, and returns true. Later items must not overtake that item, because the forwarder's
+ * destination would then discard it as a duplicate. */
 static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);

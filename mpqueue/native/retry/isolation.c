@@ -9,17 +9,19 @@
  * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
  *     that needs a second item causes a stall. The exception is an ordered consumer, for which no
  *     item may overtake another.
- * I2. The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
- *     does so alone.
+ * I2. The time limit doubles with each attempt, so a slow item that crashes the consumer is
+ *     eventually the only item in flight at the crash.
  * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
- *     before they join a suspect, because they are likely to cause another crash. */
+ *     before they are delivered alongside a suspect, because they are likely to cause another
+ *     crash. */
 #include "retry/isolation.h"
 
 #include "ack/attempts.h"
 #include "ack/timer.h"
 
 #define ISOLATION_NS (10000 * MPQ_MS)
-/* Limits the time to about 43 minutes, even if max_attempts is far below an item's attempts. */
+/* Caps time_limit(), the time for which a suspect blocks all other items, at about 43 minutes, even
+ * if the suspect's attempts far exceed max_attempts. */
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
 #define POSTPONE_NS (250 * MPQ_MS)
@@ -53,7 +55,7 @@ bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan
 
 static uint64_t time_limit(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    /* Another process may have raised the limit since the caller checked it. */
+    /* Avoid an underflow if another process has raised max_attempts since the caller checked it. */
     const uint64_t extra =
         entry->attempts - mpq_min64(entry->attempts, mpq_attempts_limit(consumer));
     return ISOLATION_NS << mpq_min64(extra, DOUBLINGS_MAX);
@@ -84,8 +86,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else {
-        /* All suspects share one wait. A long job would otherwise stop all deliveries once for each
-         * suspect. */
+        /* All suspects share one deadline for the items in flight to finish. A slow item in flight
+         * would otherwise stop all deliveries once for each suspect. */
         if (isolation->wait_end_ns == 0)
             isolation->wait_end_ns = deadline(consumer, ISOLATION_NS);
         isolation->waiting = mpq_now(consumer) < isolation->wait_end_ns;
@@ -93,7 +95,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
             isolation->until_ns = isolation->wait_end_ns;
             return MPQ_EMPTY;
         }
-        /* A suspect that keeps failing next to a long job must not be retried in a tight loop. */
+        /* Delay a suspect that has failed again while a slow item is still in flight. It would
+         * otherwise be retried in a tight loop. */
         if (entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
             isolation->seq = isolation->wait_end_ns = 0;
             return postpone(consumer, entry, time_limit(consumer, entry), error);

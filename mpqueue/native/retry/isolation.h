@@ -12,8 +12,8 @@
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
-/* Returns true if the item must not join the suspect in flight, because it too was in flight during
- * a crash. The caller passes such an item to mpq_isolate(). */
+/* Returns true if `item` must not be delivered while the current suspect is in flight, because
+ * `item` was also in flight during a crash. The caller passes such an item to mpq_isolate(). */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for

@@ -423,8 +423,9 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
 
 bool mpq_tail_is_valid(const struct mpq_control *control)
 {
-    /* These two fields have no checksum, and a value beyond the tail would make every flush skip
-     * its data. They are read before the tail, which only grows and is always ahead of them. */
+    /* oldest_generation and durable_position have no checksum. If either were beyond the tail,
+     * flushes would skip data that is not on disk. Read both before the tail, so that a concurrent
+     * put and flush cannot make valid values appear to be beyond it. */
     const uint64_t oldest = atomic_load(&control->oldest_generation);
     const uint64_t durable = atomic_load(&control->durable_position);
     struct mpq_tail_snapshot tail;

@@ -62,7 +62,8 @@ uint64_t mpq_tail_position(const struct mpq_control *control);
  * overwritten. */
 bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 
-/* Fails if the control file was truncated or its identity has changed since it was mapped. */
+/* Fails if the control file was truncated, or if its magic number or identity_hash has changed
+ * since the file was mapped. */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *error);
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error);

@@ -98,7 +98,9 @@ struct mpq_queue {
     bool member_is_shared;
     struct mpq_file_lock member_lock;
     bool weak_lock;
-    bool stores_dead_letters; /* max_item does not apply, because the items were accepted before */
+    /* Set for a dead-letter queue, which ignores max_item because its items were already
+     * accepted. */
+    bool stores_dead_letters;
 
     struct mpq_mutex mutex;
     pthread_mutex_t flush_mutex;

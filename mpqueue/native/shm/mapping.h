@@ -22,7 +22,8 @@ struct mpq_segment {
     uint64_t inherited_end; /* No frame after this offset existed when the file was opened. */
     uint64_t prefetched; /* offset up to which the scan has requested pages */
     uint64_t read_ahead; /* offset at which the scan requests more pages */
-    /* The value of queue->map_clock at the last lookup, or 0 if the pages were released since. */
+    /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have
+     * since been removed from the process's resident set. */
     uint64_t used_at;
     uint64_t epoch; /* cached from the roll record; 0 until it is first needed */
     uint64_t prefaulted[MPQ_PREFAULT_MAX_CHUNKS / 64]; /* one bit per prefaulted chunk */

@@ -248,12 +248,13 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
         return mpq_fail_errno(error, "%s: cannot stat the control file", queue->path);
     if (rc != 0 || now.st_ino != queue->control_inode)
         return mpq_fail_rebuilt(queue, error);
-    return mpq_check_control_identity(queue, error); /* On a full disk, the inode is reused. */
+    /* A rebuild on a full disk overwrites the control file in place, so also check its contents. */
+    return mpq_check_control_identity(queue, error);
 }
 
-/* Counts this thread's calls in progress, per queue. Only the forking thread survives a fork, so a
- * forked child sets active_calls to that thread's count from this table. A thread has several calls
- * in progress when a signal handler uses a queue. */
+/* thread_calls counts this thread's calls in progress on each queue. Only the forking thread
+ * survives a fork, so a forked child sets active_calls to that thread's count from this table. A
+ * thread has several calls in progress when a signal handler uses a queue. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

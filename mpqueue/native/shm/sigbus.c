@@ -8,10 +8,10 @@
  * `fault`, which make later calls fail.
  *
  * Unrelated signals are passed to the previous handler. Other libraries can install handlers at
- * any time, so ours is reinstalled on open and on slow paths. For each handler that we displace,
- * we install a separate function that passes signals only to that handler. Each earlier handler
- * thus runs exactly once, even if one of them restores its predecessor and raises the signal
- * again, as faulthandler does.
+ * any time, so ours is reinstalled on open and on slow paths. Each installation uses a separate
+ * function, which forwards signals only to the handler that it replaced. Each earlier handler thus
+ * runs exactly once, even if one of them restores its predecessor and raises the signal again, as
+ * Python's faulthandler module does.
  *
  * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
  *     fault is in that handle's control mapping, which shows that the handle is in use.

@@ -23,7 +23,7 @@ struct mpq_waiter {
  * cleanup is needed if the caller decides not to sleep. */
 struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Like mpq_wait_arm, but lets mpq_wake_some wake a single waiter. */
+/* Like mpq_wait_arm, but makes mpq_wake_some wake only one waiter instead of all of them. */
 struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Normally returns
@@ -41,8 +41,8 @@ void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t
  * the others may be able to proceed too. */
 void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Acts as mpq_wake_next if the latest waiter used mpq_wait_arm_shared, and otherwise as
- * mpq_wake. */
+/* Wakes one waiter, like mpq_wake_next, if the latest waiter used mpq_wait_arm_shared. Otherwise
+ * wakes all waiters, like mpq_wake. */
 void mpq_wake_some(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Like mpq_wait_sleep, but without an event that can end the sleep early. */

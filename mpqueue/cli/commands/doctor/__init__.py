@@ -375,7 +375,8 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     )
     if free < growth:
         text += ". Puts fail when the disk is full, so free some space"
-        # max_bytes does not limit detached segments, and lowering it frees no space.
+        # Do not suggest a lower max_bytes if old segments are kept for a few unacked items.
+        # max_bytes does not limit those segments, so lowering it would free no space.
         if blockage.detached_segments(view):
             text += f"; {blockage.describe_detached(view)}"
         elif free > extra:
@@ -384,8 +385,8 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     if disk.f_files and disk.f_favail < 2:
         text = "the disk is out of inodes, so puts fail when they need a new segment; delete files"
         yield Advice("warning", "disk", text)
-    # Only warn, because the producer may have had limits that doctor cannot test, or the cause may
-    # be gone.
+    # Report a failed segment allocation as a warning instead of an error. The cause may be gone, or
+    # it may be a limit that applies only to the producer, which doctor cannot test.
     if view.source.control is not None and (refused := view.source.control.values["refused_bytes"]):
         text = (
             f"the last put that needed a new segment could not allocate "

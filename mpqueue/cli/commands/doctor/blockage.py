@@ -77,8 +77,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
             left = f"capacity of {count(options['capacity'] - depth, 'item')}"
-            # Also suggest raising the tightest of the byte limits, which may have refused one large
-            # item.
+            # Also suggest raising max_bytes or max_segments, whichever leaves less space, because
+            # the refused put may have been a single item that was too large for it.
             in_bytes = min(free.keys() - {"capacity"}, key=free.__getitem__)
             if in_bytes not in reached and free[in_bytes] <= options["max_item"]:
                 reached.append(in_bytes)

@@ -57,7 +57,10 @@ def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
 
 
 def for_opening(view: Inspection) -> Need:
-    """Return what is needed to replace lost control and cursor files, as in `rebuild_commit.c`."""
+    """Return the free space that recovery needs to replace missing control and cursor files.
+
+    The calculation follows the steps of recovery in `rebuild_commit.c`.
+    """
     key_window = view.options["key_window"] or 0
     need = _for_files(view, view.path, key_window)
     # Finding the unused segments requires a full scan, so do it only if their space is needed.
@@ -74,7 +77,10 @@ def for_opening(view: Inspection) -> Need:
 
 
 def for_dead_letter(view: Inspection, frame_bytes: int, empty: bool) -> Need:
-    """Return what is needed to create the rest of `dead/` and a segment for one dead letter."""
+    """Return the free space needed to store one dead letter.
+
+    This covers a new segment and any files of the dead-letter queue that do not exist yet.
+    """
     path = view.path / "dead"
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))
     if not (path / "meta").exists():

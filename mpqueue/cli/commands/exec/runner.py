@@ -165,7 +165,7 @@ class Runner(Supervisor):
             return None
         separator = framing.SEPARATORS.get(self._args.format or "lines")
         if self._args.batch is not None and separator is not None and separator in bytes(body):
-            # The command would read the body as several items.
+            # The body contains the separator, so the command would read it as several items.
             reason = f"contains the batch separator {separator.decode()!r}"
             self.deliveries.reject(item, reason, f"{reason} (use --jsonl or --frame u32)")
             return None
