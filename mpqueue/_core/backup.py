@@ -415,7 +415,7 @@ def _staging_directory(target: Path) -> Iterator[Path]:
         path.mkdir(0o700)
     except FileExistsError:
         if not _is_leftover(path):
-            text = "the temporary path is not a partial backup of this user; move it away"
+            text = "the backup's temporary path exists and is not your partial backup; move it away"
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
     with descriptors.directory(path, os.O_NOFOLLOW) as lock:
         try:

@@ -629,7 +629,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             )
         if events & _native.EVENT_RECOVERED:
             (log.warn if torn_items else log.warn_if_configured)(
-                "%s: recovered after a crash: %s torn, at most %d may be missing%s",
+                "%s: recovered after a crash: %s incomplete, and at most %d may be missing%s",
                 path,
                 count(torn_items, "item", "were"),
                 at_most,

@@ -57,7 +57,7 @@ class Stall:
         limit = NO_PROGRESS_S if self._timeout is None else self._timeout
         if now - self._progress_at < limit:
             return None
-        failure = "removed no item" if removed == self._removed else "made no more room"
+        failure = "removed no item" if removed == self._removed else "not reduced the backlog"
         return obstacle or f"the consumer has {failure} for {human_time(limit)}"
 
 

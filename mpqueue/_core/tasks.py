@@ -567,7 +567,7 @@ class Tasks(FastTasks):
             self._pause_until = 0.0
             self._pause_scale *= 2
         if scale >= 4:
-            self._warn("the get() and task_done() calls do not balance")
+            self._warn("some get() calls have no matching task_done() call")
 
     def _wait(self, queue: StdlibMixin[Any], deadline: float) -> Any:
         """Wait for an item and return it. Raise Empty at `deadline`.

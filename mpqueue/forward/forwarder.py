@@ -266,7 +266,9 @@ class Forwarder:
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
                 if not reconciler.is_current(self._sink.last_offset()):
-                    raise SinkUnavailable("the sink's last record is not the one that it confirmed")
+                    raise SinkUnavailable(
+                        "the sink no longer ends with the last record it confirmed"
+                    )
                 self._note_success()
 
     def _pause(self, error: SinkUnavailable) -> None:

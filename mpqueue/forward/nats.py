@@ -430,7 +430,7 @@ class NatsSubject:
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
         if self.receipt and not await self._confirmed_is_intact():
-            raise SinkUnavailable("the sink's last record is not the one that it confirmed")
+            raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.

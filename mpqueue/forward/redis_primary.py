@@ -166,7 +166,7 @@ class Primary:
                 failures.append(SinkUnavailable(_CLUSTER_DOWN))
             except FAILURES as error:
                 failures.append(sink_error(error))
-        raise combine(failures, "no node of the cluster can name the stream's primary")
+        raise combine(failures, "no cluster node reported which primary stores the stream")
 
 
 def _sentinel_error(address: str, error: Exception) -> SinkError:

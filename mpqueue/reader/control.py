@@ -176,7 +176,7 @@ def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
     have been read before `tail`.
     """
     if values["durable_position"] > tail["position"]:
-        return "its durable watermark is beyond its tail"
+        return "its flushed position is beyond the end of the queue"
     if values["oldest_generation"] > layout.position_parts(tail["position"])[0] + 1:
         return "its oldest segment is beyond its tail"
     return ""

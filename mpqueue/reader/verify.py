@@ -240,7 +240,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
     if frame.kind == LOST_HELD:
         cause = "data is unreadable" if frame.generation else "segment file is missing or corrupt"
         name = name if frame.generation else "cursor"
-        text = f"{count(pending, 'held item', 'are')} gone because the {cause}"
+        text = f"{count(pending, 'unacked item', 'are')} gone because the {cause}"
     elif frame.kind == TORN and frame.flags & layout.FLAG_BATCH:
         text = f"item {frame.seq} belongs to an incomplete batch"
     elif frame.kind == CORRUPT or (frame.kind == TORN and frame.length):
@@ -361,7 +361,7 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
             text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
             findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
     if inspection.acks.window_start > scan.next_seq:
-        text = f"the window start is beyond the end of the data (sequence number {scan.next_seq})"
+        text = f"the consumer's position is beyond the last item (sequence number {scan.next_seq})"
         findings.append(Finding("error", "cursor", -1, inspection.acks.window_start, text))
     return findings
 

@@ -165,9 +165,9 @@ class _Importer:
         first = min(self._to_skip, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
             raise exit_codes.UsageError(
-                "--skip would discard new items if this pipe comes from `mpqueue get`, which does "
-                "not repeat the items that were imported. Omit --skip in that case, and otherwise "
-                "redirect the input from a file"
+                "--skip cannot be used with this pipe, because `mpqueue get` does not repeat "
+                "imported items, so new items would be skipped. If the input comes from `get`, "
+                "omit --skip; otherwise, redirect it from a file"
             )
         self._to_skip -= first
         self.done += first

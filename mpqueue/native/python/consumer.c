@@ -388,7 +388,8 @@ static int check_on_loss(PyObject *on_loss)
     const bool is_async = answer == Py_True;
     Py_DECREF(answer);
     if (is_async)
-        return FAIL(PyExc_TypeError, "on_loss is never awaited; define %R with `def`", on_loss);
+        return FAIL(PyExc_TypeError, "on_loss cannot be an async function; define %R with `def`",
+                    on_loss);
     return 0;
 }
 
@@ -573,9 +574,9 @@ static PyMethodDef consumer_methods[] = {
     {"_reserve_range", consumer_reserve_range, METH_VARARGS,
      "_reserve_range($self, first, end, /)\n--\n\nReserve the lowest ready item in a range of seqs "
      "without waiting.\n\n"
-     "Returns (item, first, incomplete, isolating), where first continues the range after the\n"
-     "item. If item is None, the flags say whether a put in the range is unfinished, and whether\n"
-     "a suspect withholds the other items."},
+     "Returns (item, first, incomplete, isolating). Pass the returned `first` to the next call.\n"
+     "If `item` is None, `incomplete` says whether a put in the range is unfinished, and\n"
+     "`isolating` says whether deliveries are paused while an item is retried alone."},
     {"_end_seq", consumer_end_seq, METH_NOARGS,
      "_end_seq($self, /)\n--\n\nReturn the seq that the next put will get."},
     {"_at_end", consumer_at_end, METH_NOARGS,
@@ -749,8 +750,8 @@ static PyMethodDef consumer_methods[] = {
      "close($self, /)\n"
      "--\n\n"
      "Persist acks and release the consumer role.\n\n"
-     "Items in flight are delivered again to the next consumer. Those that were not processed\n"
-     "use no attempt; see :class:`Item`. Closing twice has no effect.\n\n"
+     "Items in flight are delivered again to the next consumer. A delivery does not count as an\n"
+     "attempt unless processing has started; see :class:`Item`. Closing twice has no effect.\n\n"
      "Raises:\n"
      "    FlushFailed: The acks could not be written to disk. The consumer is still closed."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Consumer[T], for type checkers."},

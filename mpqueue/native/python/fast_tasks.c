@@ -285,8 +285,9 @@ static void tasks_dealloc(PyObject *object)
 static PyMethodDef tasks_methods[] = {
     {"_open_fast_path", tasks_open, METH_VARARGS,
      "_open_fast_path($self, consumer, thread, caller, finisher, nowait, /)\n--\n\n"
-     "Open the fast path for this thread. `caller` may call get() directly or through `nowait`,\n"
-     "and `finisher` may call task_done()."},
+     "Open the fast path for this thread. The arguments `caller`, `finisher` and `nowait` are\n"
+     "code objects. `caller` may call get() directly or through `nowait`, and `finisher` may\n"
+     "call task_done()."},
     {"_close_fast_path", tasks_close, METH_NOARGS,
      "_close_fast_path($self, /)\n--\n\n"
      "Close the fast path. If it was used, return (thread, delivered, finished, item or None)."},

@@ -678,7 +678,7 @@ static PyMethodDef item_methods[] = {
      "Like release(), but ignore errors such as a stale reservation."},
     {"_set_prefetched", item_set_prefetched, METH_O,
      "_set_prefetched($self, prefetched, /)\n--\n\n"
-     "Set whether the application has yet to receive the item. If so, ack_up_to() ignores it."},
+     "Mark whether the item is reserved but not yet delivered. ack_up_to() ignores such items."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
      "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._supervise()."},
     {"__enter__", item_enter, METH_NOARGS, NULL},

@@ -7,7 +7,7 @@
  *
  * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
  *     each compacted segment frees more space than its copies take.
- * I2. There is space for the copies, because one of the max_segments segments is reserved for them.
+ * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready, compaction delays a reserve by at most one batch of moves for every
  *     BATCH_ITEMS items that the caller requested. */
 #include "retry/compaction.h"

@@ -51,7 +51,7 @@ mpq_status mpq_fail_version(const struct mpq_queue *queue, const char *name, uin
 {
     return mpq_fail(error, MPQ_FORMAT,
                     "%s: the file `%s` has format %u, but this mpqueue reads format %u; nothing "
-                    "was touched. Upgrade to a newer version of mpqueue",
+                    "was changed. Upgrade to a newer version of mpqueue",
                     queue->path, name, version, MPQ_FORMAT_VERSION);
 }
 
@@ -79,7 +79,7 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                             "directory, or run `mpqueue repair` if the file was overwritten",
                             queue->path);
         return mpq_fail(error, MPQ_FORMAT,
-                        "%s: both copies in `meta` are corrupt; nothing was touched. Run `mpqueue "
+                        "%s: both copies in `meta` are corrupt; nothing was changed. Run `mpqueue "
                         "repair` to restore the file",
                         queue->path);
     }
@@ -138,7 +138,8 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            const struct mpq_call *call, struct mpq_error *error)
 {
     struct mpq_file_lock lock = MPQ_NO_FILE_LOCK;
-    mpq_status status = mpq_file_lock_acquire(queue, MPQ_BYTE_META, call, &lock, "meta", error);
+    mpq_status status =
+        mpq_file_lock_acquire(queue, MPQ_BYTE_META, call, &lock, "the lock on `meta`", error);
     if (status != MPQ_OK)
         return status;
     struct mpq_meta_slot meta;

@@ -611,7 +611,9 @@ def test_only_items_that_make_room_extend_the_wait(
             causes.append(watch.cause())
             queue.put(b"small")
             consumer.take()
-    assert causes[-1] == (None if makes_room else "the consumer has made no more room for 3.0 s")
+    assert causes[-1] == (
+        None if makes_room else "the consumer has not reduced the backlog for 3.0 s"
+    )
 
 
 def test_import_says_that_a_full_queue_has_only_delayed_items(

@@ -104,7 +104,7 @@ def refused(q: mpqueue.Queue, forward_once: ForwardOnce) -> Refused:
         ("redis+cluster://:secret@NODE", 7, "check the user name and password"),
         (f"redis+cluster://:secret@NODE,{CLOSED}", 7, "check the user name and password"),
         (f"redis+cluster://:secret@{CLOSED},NODE", 7, "check the user name and password"),
-        (f"redis+cluster://:PASS@{CLOSED},[::1]:1", 74, "no node of the cluster can name"),
+        (f"redis+cluster://:PASS@{CLOSED},[::1]:1", 74, "no cluster node reported"),
         ("redis+sentinel://:PASS@SENTINEL", 2, "add the master name"),
         ("redis+sentinel://:PASS@SENTINEL/main/x", 2, "must be a number"),
         ("redis+sentinel://:PASS@SENTINEL/main", 7, "sentinel_password"),

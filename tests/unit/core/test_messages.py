@@ -91,7 +91,7 @@ def test_on_loss_cannot_be_a_coroutine_function(open_queue: OpenQueue) -> None:
         pass
 
     q = open_queue()
-    with pytest.raises(TypeError, match="on_loss is never awaited"):
+    with pytest.raises(TypeError, match="on_loss cannot be an async"):
         q.consumer(on_loss=report)
-    with q.consumer() as consumer, pytest.raises(TypeError, match="on_loss is never awaited"):
+    with q.consumer() as consumer, pytest.raises(TypeError, match="on_loss cannot be an async"):
         consumer.on_loss = report

@@ -621,7 +621,7 @@ def test_recovery_with_torn_items_is_logged_once(
     assert (stats.recoveries, stats.torn_items, stats.recovered_at_most) == (1, 1, 1)
     assert (stats.lost_items, stats.items_acked, stats.depth) == (0, 2, 0)
     (message,) = _pop_warnings(caplog)
-    assert "recovered after a crash: 1 item was torn, at most 1 may be missing" in message
+    assert "recovered after a crash: 1 item was incomplete, and at most 1 may be missing" in message
     q.close()
     q = open_queue()
     assert _pop_warnings(caplog) == []

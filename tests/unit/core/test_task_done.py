@@ -666,7 +666,7 @@ def test_put_raises_instead_of_waiting_for_its_own_consumer(
         assert len(q) == 0
 
 
-@pytest.mark.filterwarnings("ignore:.*do not balance")
+@pytest.mark.filterwarnings("ignore:.*no matching task_done")
 @pytest.mark.parametrize("executor", [False, True], ids=["worker threads", "executor"])
 def test_deferred_acks_behind_a_slow_job_do_not_stop_deliveries(
     opener: Open, monkeypatch: pytest.MonkeyPatch, executor: bool
