@@ -179,7 +179,11 @@ class FlushFailed(Poisoned):
 
 
 class NoSpace(_SystemError):
-    """The disk or quota is full. The queue is unchanged; free some space and retry."""
+    """The disk or quota is full. Free some space and retry.
+
+    The queue is unchanged, except that `put_many(atomic=False)` may have added some of its items.
+    The attribute `accepted` is then their number.
+    """
 
 
 class NotAQueue(MpqueueError):
@@ -209,12 +213,14 @@ class KeyMismatch(MpqueueError):
 
 
 class UnsupportedFilesystem(_SystemError):
-    """The filesystem does not keep shared memory mappings coherent between processes.
+    """The filesystem cannot store a queue safely.
 
-    To use it anyway, set the environment variable MPQUEUE_ALLOW_FILESYSTEM to its type.
+    Its type is known to have unreliable shared memory mappings, it lacks open file description
+    locks, or it is btrfs and copy-on-write cannot be disabled. To skip the check of the type, set
+    the environment variable MPQUEUE_ALLOW_FILESYSTEM to the type. The other checks always apply.
 
     Attributes:
-        fstype: The filesystem type, or "" if a feature test failed instead of the type check.
+        fstype: The filesystem type, or "" if the cause is the lack of locks.
     """
 
     fstype: str = ""

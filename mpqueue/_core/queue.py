@@ -128,7 +128,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         OptionsMismatch: The queue has a different codec, weaker durability or a smaller
             `key_window` than requested.
         KeyMismatch: The encryption key is missing or wrong.
-        UnsupportedFilesystem: The filesystem lacks coherent shared mappings.
+        UnsupportedFilesystem: The filesystem cannot store a queue safely.
         NoSpace: The disk is full.
         ValueError: An option is out of range, the segments cannot hold `max_bytes`, or the codec is
             unknown.

@@ -273,8 +273,8 @@ class Tasks(FastTasks):
     def _track(self, item: Any) -> None:
         """Record that get() is returning an item to this thread. fast_tasks.c also calls this.
 
-        If the item is a redelivery of one that is still tracked while acks are deferred, return it
-        to the queue and raise UnfinishedTasks instead.
+        If acks are deferred and an earlier delivery of the same item is still tracked, the lease of
+        that delivery has expired. In that case, release `item` and raise UnfinishedTasks.
         """
         with self._lock:
             if self._deferred_calls and item.seq in self._latest:

@@ -43,8 +43,8 @@ class Application:
 def main(application: Application, end: WorkerEnd, method: str, inherited: output.Files) -> None:
     """Run a worker process: set it up, run jobs until told to quit, and flush its output.
 
-    `method` is the multiprocessing start method. `inherited` lists the supervisor's open files,
-    which a forked worker shares.
+    `method` is the multiprocessing start method. If it is "fork", `inherited` lists the regular
+    files that the supervisor has open for buffered writing. Otherwise, `inherited` is empty.
     """
     end.die_with_supervisor()
     if method == "fork":

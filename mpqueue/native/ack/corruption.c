@@ -97,7 +97,8 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 }
 
 /* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Returns MPQ_OK if no unsettled item was lost. Records nothing during a peek.
+ * scan at `to`. Reports corruption if this loses any item. During a peek, it returns an error and
+ * records nothing.
  *
  * The item `first` is settled last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts

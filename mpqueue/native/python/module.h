@@ -649,10 +649,10 @@ extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
 /* Reserves and returns the next Item, or None on timeout. `range` may be NULL. */
 PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range);
-/* Creates an Item and releases item->segment. On failure the item is nacked. A NULL result without
- * an exception means that another thread settled the item while its body was being copied, and the
- * caller should reserve again. `body` is NULL or a bytes object that the core has filled. A peeked
- * item is always copied and is created as settled. */
+/* Creates an Item and releases item->segment. `body` is NULL or a bytes object that the core has
+ * filled. A peeked item is always copied and is created as settled. On failure, returns NULL and
+ * nacks the item unless it was peeked. If no exception is set, another thread settled the item
+ * during the copy, and the caller should reserve again. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
 /* Returns a View of the body, or a copy if the segment cannot be mapped. */

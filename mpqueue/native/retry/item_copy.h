@@ -16,7 +16,7 @@ struct mpq_copy_args {
     const char *reason; /* UTF-8 text, for MPQ_COPY_TO_DEAD_LETTERS */
     size_t length;
     const struct mpq_failure *failure; /* NULL if there is no new failure */
-    uint64_t not_before; /* due time in wall-clock ns, or 0, for MPQ_COPY_TO_TAIL */
+    uint64_t not_before; /* with MPQ_COPY_TO_TAIL: the due time in wall-clock ns; 0 means now */
     uint32_t max_attempts; /* If nonzero, the copy's attempt count is kept below this value. */
 };
 
