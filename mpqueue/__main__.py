@@ -42,7 +42,8 @@ def main() -> int:
 def _open_missing() -> None:
     """Open /dev/null on closed standard descriptors, so that no queue file receives their numbers.
 
-    Using the replacement stdin or stdout still fails with EBADF. Output to stderr is discarded.
+    Using the replacement stdin or stdout still fails with EBADF. Output to the replacement stderr
+    is discarded.
     """
     for number, flags in ((0, os.O_WRONLY), (1, os.O_RDONLY), (2, os.O_WRONLY)):
         try:

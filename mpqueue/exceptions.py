@@ -57,9 +57,10 @@ class MpqueueError(Exception):
     """Base class of all mpqueue exceptions.
 
     Attributes:
-        accepted: The number of items that a failed put stored before the error. It is set by
-            `put_many(atomic=False)` and for FlushFailed. An exception from a signal handler, such
-            as KeyboardInterrupt, also gets this attribute if the interrupted put stored any items.
+        accepted: The number of items that a failed put accepted before the error, including any
+            duplicates. It can be nonzero if `put_many(atomic=False)` stopped partway, or if the
+            error occurred during the wait for the disk. An exception from a signal handler, such as
+            KeyboardInterrupt, also gets this attribute if the interrupted put accepted any items.
     """
 
     accepted: int = 0
@@ -88,14 +89,17 @@ class Empty(MpqueueError, _queue.Empty):
 
 
 class Closed(MpqueueError, ValueError):
-    """The handle is closed, or a forked child used its parent's consumer or batch."""
+    """The call used an object, such as a handle or a consumer, that is closed.
+
+    This is also raised if a forked child uses its parent's consumer, batch or `StoreQueue`.
+    """
 
 
 class Sealed(MpqueueError, _ShutDown):
     """The queue is sealed, or the handle was shut down.
 
-    Puts raise this immediately. A consumer gets it once the queue is drained. From Python 3.13 on,
-    it is a subclass of `queue.ShutDown`.
+    Puts raise this immediately. A consumer gets it once the queue is drained, or at once after
+    `shutdown(immediate=True)`. From Python 3.13 on, it is a subclass of `queue.ShutDown`.
     """
 
 
@@ -103,7 +107,8 @@ class UnfinishedTasks(MpqueueError, RuntimeError):
     """A call cannot proceed because items that get() returned are still unacked.
 
     No item was lost. The error is raised after 30 seconds without progress, or sooner if waiting
-    cannot help. It is not raised while another thread is known to be working on the items.
+    cannot help. A wait does not end with this error while another thread is known to be working on
+    the items. `get()` also raises it if an item's lease expired while acks were deferred.
     """
 
 
@@ -111,12 +116,12 @@ class TooLarge(MpqueueError, ValueError):
     """The item or batch would not fit even in an empty queue, so it was not stored.
 
     An item is limited by `max_item` and `max_bytes`. An atomic batch is also limited to 4,096
-    items, half a segment, and `capacity`.
+    items, half a segment, `capacity`, and `max_bytes` in total.
     """
 
 
 class ConsumerBusy(_SystemError, BlockingIOError):
-    """Another process or handle holds the consumer role.
+    """Another consumer, in this or another process, holds the consumer role.
 
     Attributes:
         pid: The process ID of the holder, or -1 if it is unknown. It is for diagnostics only.
@@ -126,7 +131,10 @@ class ConsumerBusy(_SystemError, BlockingIOError):
 
 
 class StaleItem(MpqueueError):
-    """The item is no longer in flight, or belongs to another consumer. Nothing was changed."""
+    """The item is no longer in flight, or belongs to another consumer. The item was not changed.
+
+    A call that settles several items, such as `ack_many()`, may still have settled the others.
+    """
 
 
 class ConsumerGone(StaleItem, Closed):
@@ -137,9 +145,14 @@ class ConsumerGone(StaleItem, Closed):
 
 
 class UnsettledItem(MpqueueError, RuntimeError):
-    """A loop left an item unsettled, or a generator would yield inside `with item:`.
+    """The application's control flow could ack or drop an item that it has not processed.
 
-    The item is still queued.
+    This is raised in the following cases, and the affected items are still queued:
+
+    - A loop over a consumer dropped an item without settling it.
+    - A loop over a batch ended early, so the `with` block would ack items that were never read.
+    - A generator would yield inside the `with` block of an item or a batch.
+    - `task_done()` was called at a point where the item may be unfinished.
     """
 
 
@@ -148,10 +161,13 @@ class OutOfRange(MpqueueError, ValueError):
 
 
 class Corrupt(MpqueueError):
-    """The consumer skipped corrupt data.
+    """The consumer found corrupt data.
 
     Each loss is counted and reported once, and the next reserve continues after it. If the consumer
     has an `on_loss` callback, the exception is passed to the callback instead of being raised.
+
+    `Consumer.peek()` is different: it raises this exception even if there is a callback, and it
+    neither skips the data nor counts a loss.
 
     Attributes:
         segment: The generation number of the affected segment file.
@@ -175,7 +191,7 @@ class Poisoned(_SystemError):
 
 
 class FlushFailed(Poisoned):
-    """The flush of this call failed, so its items may or may not survive a power cut."""
+    """The flush of this call failed, so its items or acks may or may not survive a power cut."""
 
 
 class NoSpace(_SystemError):
@@ -194,22 +210,33 @@ class QueueRemoved(_SystemError, FileNotFoundError):
     """The queue's files were deleted or replaced while this handle was open.
 
     Under the "sync" and "group" policies, the next put detects this. Under the other policies, the
-    next flush, durable ack or close does. Renaming the directory does not cause this error.
+    next flush, durable ack or close does. Renaming the directory does not cause this error. A
+    truncated control file does.
 
     A `StoreQueue` raises this error at its next write, also if the store was renamed.
     """
 
 
 class FormatError(MpqueueError):
-    """The files have a newer format or are too corrupt to open. They were not changed."""
+    """The files have an unsupported format or are too corrupt to open. They were not changed.
+
+    This is also raised if a process with an incompatible version of mpqueue has the queue open.
+    """
 
 
 class OptionsMismatch(MpqueueError, ValueError):
-    """The queue lacks the requested codec, durability or deduplication. It was not changed."""
+    """The queue's stored options conflict with the request. The queue was not changed.
+
+    The queue has a different codec, a weaker durability policy or a smaller `key_window` than the
+    call needs, or it has a codec that must be requested explicitly and was not.
+    """
 
 
 class KeyMismatch(MpqueueError):
-    """The queue is encrypted, and the encryption key is missing or wrong. Nothing was changed."""
+    """An encryption key is missing or wrong. Nothing was changed.
+
+    The command-line tool also reports this error if it is given a key for an unencrypted queue.
+    """
 
 
 class UnsupportedFilesystem(_SystemError):
@@ -227,9 +254,11 @@ class UnsupportedFilesystem(_SystemError):
 
 
 class LockTimeout(_SystemError, TimeoutError):
-    """The timeout expired while another process held the header lock. Nothing was changed.
+    """The timeout expired during a wait for a lock. The operation that waited changed nothing.
 
-    Even a non-blocking call waits up to 250 ms for this lock, so the holder is probably stopped.
+    The lock is usually the header lock. Even a non-blocking call waits up to 250 ms for that lock,
+    so its holder is probably stopped. A put can also time out while it waits for another put with
+    the same deduplication key, and a SQLite store while another connection locks its database.
 
     Attributes:
         pid: The process ID of the holder, or -1 if it is unknown.
@@ -241,6 +270,8 @@ class LockTimeout(_SystemError, TimeoutError):
 class QueueInUse(_SystemError, BlockingIOError):
     """`destroy()` or `repair()` needs exclusive access, but the queue is open. It was not changed.
 
+    Opening a `StoreQueue` also raises this error if its store is already in use.
+
     Attributes:
         pid: The ID of one process that has the queue open, or -1 if it is unknown.
     """
@@ -251,7 +282,8 @@ class QueueInUse(_SystemError, BlockingIOError):
 class CodecError(MpqueueError, ValueError):
     """An item could not be decoded. The codec's exception is in `__cause__`.
 
-    The item is still in flight. Ack it to discard it, nack it to retry, or dead-letter it.
+    The error does not settle the item. If the item is in flight, ack it to discard it, nack it to
+    retry, or dead-letter it. An item from `peek()` is not in flight.
 
     Attributes:
         item: The item, or None if the exception was pickled.
@@ -297,11 +329,18 @@ class Reject(MpqueueError):
 
 
 class WorkerStartError(MpqueueError):
-    """A worker process could not load its handler or run its initializer. No job was affected."""
+    """A worker process could not start, so its pool stopped. The worker had not run any job.
+
+    The process could not be created, could not load its handler or run its initializer, or died
+    while it was starting.
+    """
 
 
 class InternalError(MpqueueError):
-    """mpqueue has a bug, or the kernel behaved unexpectedly. Please report the message."""
+    """mpqueue has a bug, the kernel behaved unexpectedly, or the control file was overwritten.
+
+    Please report the message.
+    """
 
 
 _DEFAULT_ERRNO = {

@@ -72,7 +72,8 @@ class Inbox:
         connection: A sqlite3 or synchronous psycopg 3 connection that is not in a transaction.
         consumer: The consumer that reserves the items.
         table: The marker table, which is created if necessary.
-        keep: Seconds to keep a marker when a duplicate of its item may still arrive.
+        keep: The minimum number of seconds to keep the marker of an item with a `once-id` header,
+            or a marker left by a consumer that crashed. Other markers can be removed sooner.
         allow_weak: Accept database settings under which a power cut can undo a commit. The
             effect of an acked item can then be lost.
 
@@ -138,12 +139,14 @@ class Inbox:
             item: A reserved item.
 
         Yields:
-            True if the block must apply the item's effect, False if it must not.
+            True if the block must apply the item's effect. False if an earlier delivery or a
+            duplicate has already committed the effect, or a part of it. The block runs either way.
 
         Raises:
-            TransactionError: The connection is already in a transaction, or the block settled the
-                item or ended the transaction. A nack or dead letter rolls the transaction back.
-                After a commit inside the block the effect may be partial, so the item is
+            TransactionError: The connection is already in a transaction, the item is already
+                settled, or the block settled the item or ended the transaction. A nack or dead
+                letter rolls the transaction back, but after an ack or an expired lease it is
+                committed. After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery.
             ValueError: The item belongs to another consumer.
         """
@@ -158,7 +161,8 @@ class Inbox:
             items: Reserved items. They are acked after the commit, or nacked if the block raises.
 
         Yields:
-            The items whose effects the block must apply.
+            The items whose effects the block must apply. Items that were already applied and
+            duplicates within `items` are omitted.
 
         Raises:
             TransactionError: See `once()`.
@@ -272,7 +276,11 @@ class Inbox:
         )
 
     def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
-        """Complete the markers, or raise if the block nacked or dead-lettered an item."""
+        """Mark the markers in `fresh` as complete, just before the commit.
+
+        If the block nacked or dead-lettered an item, raise TransactionError so that the transaction
+        is rolled back. If the block also acked an item, delete the rejected items' markers instead.
+        """
         rejected = [item for item in held if item._rejected]
         # Roll back only if the block acked no item. An acked item is never redelivered, so its
         # effect must be committed.
@@ -300,7 +308,8 @@ class Inbox:
     def prune(self) -> None:
         """Make all acks durable, and remove the markers that are no longer needed.
 
-        `once()` calls this method periodically. If it fails, no marker is removed.
+        `once()` and `once_many()` call this method after every 1,000 acks. If it fails, no marker
+        is removed.
 
         Raises:
             TransactionError: The connection is in a transaction.

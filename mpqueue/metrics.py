@@ -261,7 +261,8 @@ def read(path: StrPath) -> Reading:
 
     Returns:
         The current values. A missing or unreadable queue does not raise an exception. Instead,
-        `Reading.error` is set and the value ``up`` is 0.
+        `Reading.error` is set and the value ``up`` is 0. If the queue awaits recovery, ``live`` is
+        0 and only the values that are saved on disk are present.
     """
     name = os.fsdecode(path)
     queue = label(path)

@@ -252,7 +252,7 @@ class Traced:
         self._settle("nack", item, item.nack)
 
     def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
-        """Settle the item at the end of a `process` block, unless the block already did."""
+        """Settle the item at the end of a `process` block, unless it is already settled."""
         if not item.settled:
             raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
             self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
@@ -370,8 +370,8 @@ def observe(
 
     For example, ``mpqueue_items_acked_total`` becomes the counter ``mpqueue.items_acked``. The
     flush histogram becomes the counters ``mpqueue.sync_duration.count`` and
-    ``mpqueue.sync_duration.sum``. The attribute ``messaging.destination.name`` contains the queue's
-    absolute path.
+    ``mpqueue.sync_duration.sum``. The two "info" families are omitted. The attribute
+    ``messaging.destination.name`` contains the queue's absolute path.
 
     Call this function once, in one of the processes that share the queues. The instruments remain
     registered for the lifetime of the provider.

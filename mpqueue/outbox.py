@@ -434,13 +434,15 @@ class Relay:
     def step(self, timeout: float = _PUT_TIMEOUT_S) -> int:
         """Put one batch of committed rows, make the items durable, and delete the rows.
 
-        Rows that remain after a timeout or an exception are retried by the next call.
+        If a put times out, the step ends early without raising Full or LockTimeout. Rows that
+        remain after a timeout or an exception are retried by the next call.
 
         Args:
             timeout: Seconds to wait for free space for each row.
 
         Returns:
-            The number of rows that were deleted or refused.
+            The number of rows that were deleted or refused. 0 means that no row was pending, or
+            that the first put timed out.
 
         Raises:
             ValueError: `timeout` is negative.

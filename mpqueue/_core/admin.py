@@ -74,7 +74,8 @@ def repair(path: Path, *, dry_run: bool = False) -> Repair:
     Raises:
         QueueInUse: A process has the queue open.
         NotAQueue: There is no queue at `path`.
-        FormatError: The format is too new, or ``meta`` is unreadable and was not restored.
+        FormatError: The format is too new, or ``meta`` is unreadable and was not restored. A dry
+            run never restores it.
 
     Example:
         ::
@@ -112,7 +113,8 @@ def backup(path: Path, destination: Path) -> Backup:
 
     Raises:
         FileExistsError: `destination` is not empty, is inside the queue, or is being written by
-            another backup.
+            another backup. Also raised if something other than a partial backup has the temporary
+            name.
         OSError: A file could not be read or written.
 
     Example:

@@ -15,7 +15,7 @@ number that is part of every item ID, so new items never share an ID with items 
 Invariants:
     I1. The copy gets its final name only after all of it is on disk.
     I2. `meta` is written last, so a partial copy cannot be opened as a queue.
-    I3. The contents of the original queue do not change.
+    I3. The backup does not put, ack or deliver any item of the original queue.
 """
 
 from __future__ import annotations
@@ -214,7 +214,11 @@ class _Snapshot:
         return (self._directory / "meta").stat()
 
     def write(self, target: Path, with_forward_state: bool) -> None:
-        """Write and sync all files of the copy, with `meta` last."""
+        """Write and sync all files of the copy, with `meta` last.
+
+        The file `forward`, which records a forwarder's progress, is written only if
+        `with_forward_state` is true.
+        """
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
         last, offset = layout.position_parts(self._end)
         acks = Acks(self._control, None)

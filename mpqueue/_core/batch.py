@@ -21,8 +21,9 @@ _Entry = tuple[bytes, bytes | str | None, float | None]
 class Batch(Generic[T]):
     """A group of items that are put atomically. Create one with `Queue.batch()`.
 
-    Leaving a `with` block normally commits the batch, and an exception discards it. If a batch with
-    uncommitted items is garbage-collected, they are discarded with a RuntimeWarning.
+    Leaving a `with` block normally commits the batch, and an exception discards it. If the commit
+    at the end of the block fails, the batch is emptied too. If a batch with uncommitted items is
+    garbage-collected, they are discarded with a RuntimeWarning.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.

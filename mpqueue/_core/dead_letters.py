@@ -91,7 +91,7 @@ class DeadLetters(Generic[T]):
     dead letters that exist when the call starts.
 
     A process that dies while it dead-letters an item can leave two dead letters with the same ID.
-    redrive() moves one of them back and deletes the other.
+    If one call of redrive() selects both, it moves the first back and deletes the second.
 
     Attributes:
         path: The directory of the dead-letter queue, which is created on first use.
@@ -156,6 +156,8 @@ class DeadLetters(Generic[T]):
 
     def letters(self) -> Iterator[DeadLetter]:
         """Iterate over the dead letters without removing them.
+
+        Corrupt dead letters are skipped, and a warning is logged at the end of the iteration.
 
         Yields:
             Each dead letter, oldest first.
@@ -249,7 +251,8 @@ class DeadLetters(Generic[T]):
     def sweep(self, *, older: float | None = None, keep: int | None = None) -> int:
         """Delete old dead letters. Parked items are neither deleted nor counted.
 
-        Without arguments, this applies the `dead_retain` option, as `Queue.checkpoint()` does.
+        Without arguments, `older` is the `dead_retain` option, and nothing is deleted if that
+        option is not set. With both arguments, a dead letter is deleted if either one selects it.
 
         Args:
             older: Delete the items that were dead-lettered more than this many seconds ago.
@@ -447,7 +450,10 @@ class _Pass:
             del items[: number or 1]  # If no item was moved, the first one was corrupt, so skip it.
 
     def release(self) -> None:
-        """Leave the unprocessed items queued without counting a delivery attempt."""
+        """Leave the dead letters that were selected but not processed in the dead-letter queue.
+
+        No delivery attempt is counted for them.
+        """
         for item in (*self._selected, *self._duplicates):
             self._consumer._redrive_skip(item)
 
@@ -529,7 +535,7 @@ def _as_container(select: Any) -> Container[int | str]:
 
 
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
-    """Yield the dead letters in an inspection of a `dead/` directory."""
+    """Yield the intact dead letters in an inspection of `dead/`, and log any corrupt ones."""
     for record in view.items():
         yield letter_of(record, record.extension, cipher)
     if view.unreadable:

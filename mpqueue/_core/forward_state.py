@@ -42,7 +42,7 @@ _REWRITE_BYTES = 1 << 16
 
 
 def name_of(path: str | os.PathLike[str]) -> str:
-    """Return the default name of a queue in a sink."""
+    """Return a queue's default name in a sink, derived from the name of its directory."""
     return re.sub(r"[^A-Za-z0-9_-]", "_", os.path.basename(path))[:64] or "queue"
 
 
@@ -121,7 +121,11 @@ class StateFile:
             self.base = base
 
     def save(self, state: State) -> None:
-        """Write `state` and the ledger, and sync them if the last sync is SYNC_S seconds old."""
+        """Write `state` and the pending ledger changes to the file.
+
+        The file is synced only if the last sync is at least SYNC_S seconds old. A full disk is not
+        an error: the changes stay in memory, and a later call tries to write them.
+        """
         entries = b"".join(self._pending)
         if entries and not self._behind:
             if self._write(entries, sector_record.SIZE + self._size):
@@ -143,7 +147,10 @@ class StateFile:
         self._saved = state
 
     def _write(self, data: bytes, offset: int) -> bool:
-        """Write to the file, and return False if the disk is full."""
+        """Write to the file, and return whether all of `data` was written.
+
+        A full disk or an exceeded quota returns False. Other errors raise OSError.
+        """
         self._changed = True
         try:
             return os.pwrite(self._fileno(), data, offset) == len(data)
@@ -153,7 +160,11 @@ class StateFile:
             return False
 
     def _rewrite(self) -> None:
-        """Replace the file with one whose journal is a snapshot. A failure is ignored."""
+        """Replace the file with one that stores the current ledger without its history of changes.
+
+        Ranges older than the newest MAX_SPANS are summarized first. If the new file cannot be
+        written, the old one is kept and no error is raised.
+        """
         self.ledger.summarize(MAX_SPANS)
         journal = _snapshot(self.ledger) + _base_entry(self.base)
         state = self.state._replace(size=len(journal))

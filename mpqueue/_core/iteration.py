@@ -1,8 +1,8 @@
 """Iteration over a consumer, shared by the synchronous, asyncio and store APIs.
 
-Asking for the next item does not prove that the previous one was processed, so iterating never
-acks. The caller must settle (ack or nack) each item. If it drops its last reference to an item
-without doing so, the loop raises UnsettledItem.
+Asking for the next item does not prove that the previous one was processed, so iterating does not
+ack unless the caller passes `ack="on_read"`. Otherwise the caller must settle (ack or nack) each
+item. If it drops its last reference to an item without doing so, the loop raises UnsettledItem.
 """
 
 from __future__ import annotations

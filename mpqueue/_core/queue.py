@@ -107,7 +107,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
 
     The keyword arguments that are not listed here are described in `Options`, and apply when the
     queue is created. An existing queue keeps its stored options, with one RuntimeWarning if they
-    differ from the requested ones.
+    differ from the requested ones. Three differences raise OptionsMismatch instead; see below.
 
     Args:
         path: The queue directory.
@@ -352,7 +352,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return consumer
 
     def _own_consumer(self) -> Consumer[T] | None:
-        """Return this handle's open consumer, unless it was inherited through fork."""
+        """Return the open consumer that this process created from this handle, or None."""
         consumer = self._consumer()
         if consumer is None or consumer.closed or self._consumer_pid != os.getpid():
             return None
@@ -454,7 +454,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         """Try to checkpoint, and return whether the checkpoint was made.
 
         False means that another thread was taking or releasing the consumer role at the same time,
-        so the caller should try again.
+        so the caller should try again. If `may_retry` is false, ConsumerBusy propagates instead.
         """
         consumer = self._own_consumer()
         try:
@@ -543,7 +543,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def set_options(self, **changes: Any) -> None:
         """Change options durably. All processes use the new values from their next call on.
 
-        A new `max_bytes` also raises `max_segments` as far as needed, unless that is given too.
+        A new `max_bytes` also increases `max_segments` as far as needed, unless the same call sets
+        `max_segments`.
 
         Args:
             **changes: New values for fields of `Options`. None removes an optional limit.
@@ -556,7 +557,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self._set_options(sizing.for_change(to_native(changes), self._options()))
 
     def stats(self) -> Stats:
-        """Return the current statistics or, after close(), those from the start of that call."""
+        """Return the current statistics.
+
+        On a closed handle, this returns the statistics that were saved when close() began.
+        """
         now = self._stats()
         with suppress(Closed):
             free = min(now["free_bytes"], self._free_on_disk(now, self.options))
@@ -675,8 +679,9 @@ def _reopen(
 ) -> Queue[T]:
     """Open the queue again for a handle that is being unpickled or copied.
 
-    An existing queue is opened without most of the options in `given`, because set_options() may
-    have changed them since the original handle was opened.
+    If the queue exists, only the codec and `key_window` are checked, because set_options() may have
+    changed the other options in `given`. If the queue is missing and `create` is true, it is
+    created with all of those options.
     """
     try:
         queue = kind(path, create=False, key_window=given.get("key_window"), **settings)

@@ -112,7 +112,7 @@ def _snapshots(segment: Path) -> Iterator[dict[str, Any]]:
 
 
 def _require_unused(path: Path) -> None:
-    """Raise QueueInUse if any process has `path` open or mapped for writing.
+    """Raise QueueInUse if any process has `path` open for writing or mapped for writing.
 
     The kernel grants a read lease only on a file without writers; see fcntl(2).
     """

@@ -62,7 +62,7 @@ def _file(name: str) -> str:
 
 
 def _set_mode(name: str, meta: os.stat_result) -> None:
-    """Give the semaphore the queue's mode, owner and group. Only its creator can do so."""
+    """Give the semaphore the queue's mode, owner and group, if this user owns the semaphore."""
     path = _file(name)
     if not path:
         return

@@ -128,8 +128,9 @@ class StdlibMixin(Generic[T]):
         Raises:
             Empty: No item was ready in time.
             Sealed: The handle was shut down or the queue is sealed, and no item is left to deliver.
+                After `shutdown(immediate=True)`, this is raised even if items are left.
             UnfinishedTasks: Items without a task_done() call fill the queue, or 32,768 of them have
-                accumulated.
+                accumulated, or a lease expired while acks were deferred.
             ConsumerBusy: Another consumer has the role.
             Corrupt: Corrupt data was skipped.
             CodecError: The item cannot be decoded. Settle `error.item`; do not call task_done().
@@ -216,6 +217,9 @@ class StdlibMixin(Generic[T]):
         """Wait until every item in the queue is settled, by this process or another one.
 
         With `auto_ack=True`, this also waits for a task_done() call for each get() on this handle.
+        It does not wait for items that task_done() on this handle left unacked because their work
+        was interrupted. After `shutdown(immediate=True)`, it waits only for the items that get()
+        has already returned.
 
         Args:
             timeout: The maximum number of seconds to wait, or None for no limit.

@@ -65,13 +65,22 @@ class TaskFlow:
         self._gets: dict[CodeType, frozenset[int]] = {}
 
     def record_get(self, frames: list[FrameType]) -> None:
-        """Record the stack of a get() call."""
+        """Record the position of each function on the stack of a get() call that needs checking.
+
+        These are generators, `__next__()` and `__anext__()` methods, and functions that name one of
+        _INTERRUPTS.
+        """
         for frame in frames:
             if _is_relevant(code := frame.f_code):
                 self._gets[code] = self._gets.get(code, frozenset()) | {frame.f_lasti}
 
     def check_done(self, frames: list[FrameType]) -> Verdict:
-        """Check the stack of a task_done() call. Raise UnsettledItem if the call is ambiguous."""
+        """Return the most severe verdict for the functions on the stack of a task_done() call.
+
+        Raise UnsettledItem if the call might ack an unprocessed item, because a function can yield
+        or catch KeyboardInterrupt between get() and this call. The result is therefore PLAIN,
+        FINISHED or INTERRUPTED.
+        """
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):
             if not _is_relevant(code := frame.f_code):

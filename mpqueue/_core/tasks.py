@@ -51,7 +51,8 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# get() pauses once this many acks are deferred, or they have been deferred for this long.
+# get() pauses once this many acks are deferred, or they have been deferred for this long. A short
+# lease lowers the time limit, and both limits double after a pause that did not help.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -186,7 +187,7 @@ class Tasks(FastTasks):
         # The threads that got an item and are not in get() now, each with the value of `delivered`
         # at that time.
         self._workers: dict[int, int] = {}
-        self._handed_off = False  # Whether items are finished by threads that did not get them.
+        self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
         self._pause_scale = 1
@@ -214,7 +215,10 @@ class Tasks(FastTasks):
         self.warn_unacked()
 
     def warn_unacked(self) -> None:
-        """Warn about items that will be redelivered, unless an exception is being handled."""
+        """Warn once if items from get() are unacked and will therefore be redelivered.
+
+        There is no warning in a forked child or while an exception is being handled.
+        """
         if self._pid != os.getpid():
             return
         self._leave_fast_path()
@@ -241,7 +245,11 @@ class Tasks(FastTasks):
 
     @property
     def interrupted(self) -> int:
-        """The number of unacked items whose work Ctrl-C, an exit or a cancellation interrupted."""
+        """The number of items that stay in flight unacked although task_done() was called.
+
+        Ctrl-C, an exit or a cancellation may have interrupted their work, or they failed and could
+        not be dead-lettered.
+        """
         return sum(not item.settled for item in self._interrupted.copy().values())
 
     def get(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
@@ -444,7 +452,11 @@ class Tasks(FastTasks):
     def _finish(
         self, value: object, found: unwinding.Unwinding | None
     ) -> tuple[list[Any], dict[Any, str]]:
-        """Record a task_done() call, and return the items to ack and the items to dead-letter."""
+        """Record a task_done() call, and return the items to ack and the items to dead-letter.
+
+        The second result maps each item to its dead-letter reason. Both results are empty if the
+        ack is deferred or the work was interrupted.
+        """
         if not self._count:
             raise ValueError(TOO_MANY)
         self._index_sole()
@@ -608,7 +620,12 @@ class Tasks(FastTasks):
             self._check_stall(queue, queue.stats(), math.inf)
 
     def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
-        """Warn or raise if join() waits for task_done() calls that no thread seems to make."""
+        """Warn or raise if join() waits for task_done() calls that no thread seems to make.
+
+        `waited` is the number of seconds since join() was called. UnfinishedTasks is raised if the
+        caller is the only thread and has itself received an item. A warning is issued after a long
+        wait if task_done() has never been called and no other thread is working on an item.
+        """
         unfinished = self.unfinished
         if not unfinished or waited < STALL_WARN_SECONDS:
             return
@@ -626,7 +643,7 @@ class Tasks(FastTasks):
             log.warn_caller(problem)
 
     def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
-        """Warn if the caller is waiting for a delivery or for space that requires an ack.
+        """Warn if unacked items from get() keep blocking the caller's get() or put().
 
         Raise UnfinishedTasks if no thread can be expected to make that ack. `left` is the number of
         seconds until the caller's timeout.

@@ -53,6 +53,9 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     An exit or a cancellation always counts. An ordinary exception counts only if it will propagate,
     because an `except` block may finish the work. For example, `except Empty:` may write a batch.
     With `stack`, the exception of a coroutine that awaits this thread also counts.
+
+    If there is no such exception, the result is the one that `forwarding` remembered, a
+    cancellation of the current asyncio task, or None.
     """
     for error in (sys.exception(), stack.error if stack else None):
         if error is None:
@@ -70,6 +73,9 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
 
     A callback that asks for the future's result or exception handles a failure, like an `except`
     block. A cancellation always counts.
+
+    Any callback that an event loop runs outside a task is treated as a done callback. The second
+    result is None if the future succeeded or the callback handles the failure.
     """
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:

@@ -137,7 +137,10 @@ class Ledger:
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
     def explains(self, position: Position) -> bool:
-        """Return whether a sink offset could result from the records that this queue has sent."""
+        """Return whether a sink offset could result from the records that this queue has sent.
+
+        This is the case if the offset is in the ledger or is not above `confirmed`.
+        """
         return position <= self.confirmed or self.kind_at(position) is not None
 
     def between(self, after: Position, until: Position) -> list[Span]:
@@ -156,8 +159,9 @@ class Ledger:
     def offer(self, spans: Sequence[Span]) -> Change:
         """Return the change that must be applied before the records in `spans` are sent.
 
-        The change also removes from the ledger any earlier records that the sink lacks. The sink
-        stores records in order, so it cannot accept those once it has the ones in `spans`.
+        The change also removes from the ledger any earlier records that the sink lacks, and counts
+        the confirmed ones among them as lost unless they are in `spans`. The sink stores records in
+        order, so it cannot accept the earlier records once it has the ones in `spans`.
         """
         return self._replace_missing(spans[-1].last, spans)
 
@@ -188,7 +192,10 @@ class Ledger:
             self.confirmed = self.sink
 
     def summarize(self, keep: int) -> None:
-        """Merge the confirmed spans other than the newest `keep` into one summary."""
+        """Merge all spans except the newest `keep` into one SUMMARY span.
+
+        Spans with records that the sink has not confirmed, or has lost, are not merged.
+        """
         stored = bisect_right(self.spans, min(self.sink, self.confirmed), key=_LAST)
         old = self.spans[: max(0, min(stored, len(self.spans) - keep))]
         if len(old) > 1:

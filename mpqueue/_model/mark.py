@@ -53,7 +53,11 @@ def held(attempts: int) -> int:
 
 
 def decode(state: int) -> Mark | None:
-    """Return the mark in a frame's state word, or None if the frame has no mark."""
+    """Return the mark in a frame's state word, or None if the frame has no mark.
+
+    All fields of the result are 0 if the mark only says that the item is delayed, or if its check
+    bits do not match.
+    """
     code = CODE_OF_BYTE[state & 0xFF]
     if not code:
         return None

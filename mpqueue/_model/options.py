@@ -1,6 +1,7 @@
 """Queue options, and their conversion to and from the form that the C extension stores.
 
-This module checks types. The C extension checks the range of each option.
+This module checks types and basic limits, such as that a duration is not negative. The C extension
+checks the exact range of each option.
 """
 
 import shlex
@@ -65,8 +66,8 @@ class Options:
             a failed item is always retried at once, which keeps the order but delays later items.
         backoff_jitter: The maximum fraction, 0 to 1, by which a retry delay is randomly shortened,
             so that items that failed together are not retried together. Default 0.
-        dead_retain: The age in seconds after which a sweep deletes a dead letter. Default None
-            (never).
+        dead_retain: The age in seconds after which `DeadLetters.sweep()` or `Queue.checkpoint()`
+            deletes a dead letter, unless it is parked. Default None (never).
         codec: The name of the codec that encodes items, at most 31 ASCII characters. See
             `mpqueue.codecs`. Fixed at creation. Default "bytes" (no encoding).
         mode: The permission bits of the files, which must let the owner read and write. The
@@ -143,7 +144,11 @@ def delays_of(value: Iterable[float] | None) -> tuple[float, ...] | None:
 
 
 def to_native(options: Mapping[str, Any]) -> dict[str, object]:
-    """Convert options to their stored form. Raise ValueError or TypeError if one is invalid."""
+    """Convert options to their stored form.
+
+    Raise ValueError if a value has the wrong type or is invalid, and TypeError if a name is
+    unknown.
+    """
     stored: dict[str, object] = {}
     for name, value in options.items():
         optional = name in _OPTIONAL  # None is stored as 0, so 0 itself is not a valid value.

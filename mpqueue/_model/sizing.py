@@ -39,7 +39,7 @@ def _size_for(max_bytes: int, max_segments: int) -> int:
     """Return a segment size for `max_bytes`.
 
     The size starts as a power of two near half of `max_bytes`, within fixed bounds, and is doubled
-    until `max_segments` segments are enough.
+    until `max_segments` segments are enough or the size reaches 1 GiB.
     """
     size = min(max(1 << max_bytes.bit_length() >> 2, _SMALLEST_DERIVED_SIZE), _DEFAULT_SIZE)
     while size < _SIZES[-1] and _segments_for(max_bytes, size) > max_segments:
@@ -48,7 +48,11 @@ def _size_for(max_bytes: int, max_segments: int) -> int:
 
 
 def for_creation(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of a new queue, with the missing segment options derived."""
+    """Return the options of a new queue.
+
+    If `max_bytes` is set, a missing `segment_size` or `max_segments` is derived from it. Otherwise
+    the options are returned unchanged.
+    """
     options = dict(given)
     if max_bytes := options.get("max_bytes"):
         count = options.get("max_segments", _COUNTS[-1])
@@ -75,7 +79,10 @@ def for_change(changes: Mapping[str, Any], current: Mapping[str, Any]) -> dict[s
 
 
 def check(options: Mapping[str, Any]) -> None:
-    """Raise ValueError if the segments cannot hold `max_bytes`."""
+    """Raise ValueError if the segments cannot hold `max_bytes`.
+
+    Nothing is checked if `segment_size` or `max_segments` is missing or out of range.
+    """
     max_bytes = options.get("max_bytes", 0)
     size, count = options.get("segment_size", 0), options.get("max_segments", 0)
     if size not in _SIZES or count not in _COUNTS or max_bytes <= segment_capacity(size, count):
@@ -92,7 +99,10 @@ def check(options: Mapping[str, Any]) -> None:
 
 
 def smallest_segment(segment_size: int, empty: bool) -> int:
-    """Return the smallest segment that a put creates on a nearly full disk, as in `put.c`."""
+    """Return the size of the smallest segment that a put creates on a nearly full disk.
+
+    `empty` says whether the queue has no items. The rule is the same as in `put.c`.
+    """
     return 32 << 10 if empty else min(512 << 10, segment_size // 2 // PAGE * PAGE)
 
 
@@ -134,5 +144,5 @@ def expected_frame(backlog_bytes: int, depth: int, total_bytes: int, total_items
 
 
 def average_frame(total_bytes: int, frames: int) -> int:
-    """Return the average size of some frames, or the smallest size if there are none."""
+    """Return the average size of some frames in bytes, but at least 64, even for no frames."""
     return max(64, total_bytes // frames if frames else 0)

@@ -34,7 +34,8 @@ class Histogram:
 class Stats:
     """A snapshot of a queue's counters and gauges.
 
-    Counters are totals over all processes and the lifetime of the queue. Gauges are current values.
+    Counters are totals over all processes and the lifetime of the queue, except that those for
+    locks, waits, flushes, files and duplicates restart after a reboot. Gauges are current values.
     The fields are read without a lock, so related fields of a busy queue can differ slightly.
 
     The most useful fields to monitor are `oldest_ready_age_seconds`, `depth`, `unsynced_items`,
@@ -85,7 +86,8 @@ class Stats:
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.
         floor_lag_items: The difference between `next_seq` and `floor`.
-        epoch: A number that increases when the queue is opened after a system crash or a copy.
+        epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
+            when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are
             waiting to be reclaimed. Segments whose settled items were freed from the disk count
             only by the size of their remaining items.

@@ -86,7 +86,10 @@ class WorkerEnd:
             os.set_inheritable(end.fileno(), False)
 
     def jobs(self) -> Iterator[tuple[int, JobRecord]]:
-        """Yield each job with its position in its batch, until the supervisor sends QUIT."""
+        """Yield each job with its position in its batch, until the supervisor sends QUIT.
+
+        After the last job of each batch, a "finished" report is sent to the supervisor.
+        """
         receive = self.tokens.recv
         while (token := receive(1)) in (JOB, END):
             with open(self.batch.fileno(), "rb", closefd=False) as file:

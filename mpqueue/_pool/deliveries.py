@@ -7,8 +7,8 @@ The deliveries have no leases. The supervisor enforces its own timeout, and a le
 a healthy job while the supervisor is suspended or overloaded.
 
 The queue enforces the supervisor's limit on attempts. If a supervisor dies while several jobs run,
-each item that has no attempts left is therefore retried in isolation. Only a job that kills the
-supervisor again is dead-lettered.
+each item that has no attempts left is therefore retried in isolation. The item is dead-lettered
+only if that retry also fails or kills the supervisor.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 Items = Sequence[Item[Any]]
 
 # The delay of a retry that does not count as an attempt, used if the backoff has no positive delay.
+# It is also the delay before another try to dead-letter an item for which there was no space.
 _POSTPONE_S = 1.0
 
 
@@ -43,7 +44,11 @@ def describe(items: Items) -> str:
 
 
 class Deliveries:
-    """The consumer of a supervisor. Errors are passed to `stop` instead of being raised."""
+    """The consumer of a supervisor.
+
+    A queue or I/O error in a reserve, ack, nack or dead-lettering is passed to `stop` instead of
+    being raised. Corruption is only reported, and a sealed and drained queue calls `stop(None)`.
+    """
 
     def __init__(
         self,
@@ -80,14 +85,18 @@ class Deliveries:
 
     @property
     def max_attempts(self) -> int:
-        """The number of attempts after which an item is dead-lettered."""
+        """The number of attempts after which an item is dead-lettered.
+
+        It is the lower of the queue's and the policy's limits, or ATTEMPTS if neither is set.
+        """
         limits = (self._options.max_attempts, self._policy.max_attempts)
         return min((limit for limit in limits if limit is not None), default=ATTEMPTS)
 
     def reserve(self, limit: int, max_bytes: int) -> list[Item[Any]] | None:
         """Return up to `limit` items, or None if no item is ready.
 
-        The list is empty if no usable item was found in this call, although more may be ready.
+        An empty list means that more items may be ready, but this call has none to run. Either the
+        reserve failed, or it found only rejected items that still had to be dead-lettered.
         """
         items = []
         with self._handling_errors():
@@ -106,7 +115,8 @@ class Deliveries:
     def is_empty(self) -> bool:
         """Return whether no delayed item remains. Call this only after finding no ready item.
 
-        If items remain that the queue could not dead-letter, stop the run with an error.
+        If the only remaining items are ones that the queue could not dead-letter, stop the run with
+        an error and return True.
         """
         queue = self.consumer.queue
         with contextlib.suppress(Sealed):
@@ -146,7 +156,8 @@ class Deliveries:
     def postpone(self, items: Items, delay: float | None, cause: str | None) -> None:
         """Retry items after `delay` or the backoff, without counting an attempt.
 
-        The retry is reported only if there is a `cause`.
+        If `delay` is None, the first nonzero backoff delay from the current attempt on is used, or
+        _POSTPONE_S if there is none. The retry is reported only if there is a `cause`.
         """
         if delay is None:
             # Use the first nonzero delay. The attempt count does not grow, so a delay of 0 would
@@ -161,7 +172,8 @@ class Deliveries:
     def fail(self, item: Item[Any], cause: str, reason: str, details: str = "") -> None:
         """Retry an item whose job failed, or dead-letter it if that was its last attempt.
 
-        `cause` and `details` are reported, and `reason` is stored with the dead letter.
+        `cause` and `details` are reported, and `reason` is stored with the dead letter. If stdout
+        has lost its reader, the item is released instead and the run stops.
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
@@ -189,7 +201,11 @@ class Deliveries:
             self._summary.dead_lettered += last
 
     def reject(self, item: Item[Any], reason: str, cause: str | None, details: str = "") -> None:
-        """Dead-letter an item with `reason`. This is reported only if there is a `cause`."""
+        """Dead-letter an item with `reason`. This is reported only if there is a `cause`.
+
+        If there is no space for the dead letter, the item returns to the queue with a delay.
+        reserve() then tries again without rerunning the job.
+        """
         self.begin([item])
         with self._handling_errors():
             try:
@@ -205,8 +221,8 @@ class Deliveries:
     def _reject_later(self, item: Item[Any], reason: str, error: Exception) -> None:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
-        Settling the other items can free space. With `until_empty`, raise `error` instead if this
-        is a repeated failure and only such items remain.
+        Settling the other items can free space. With `until_empty`, raise `error` instead if
+        dead-lettering this item has failed before and the queue contains only such items.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason

@@ -144,7 +144,10 @@ def _summarize(error: BaseException) -> str:
 
 
 def _traceback(error: BaseException) -> str:
-    """Format the part of a traceback that is in the application's code."""
+    """Format a traceback without the outer frames that loaded or called the application.
+
+    Return "" if no frame is left. A long traceback is cut to its last _DETAILS_MAX characters.
+    """
     entry = error.__traceback__
     own = (__name__, "pkgutil", "importlib", "asyncio")
     while entry and entry.tb_frame.f_globals.get("__name__", "").startswith(own):
@@ -182,7 +185,10 @@ def _check_handler(handler: Callable[..., Any]) -> None:
 
 
 class _Caller:
-    """Completes the calls of `async def` functions, using one event loop for the whole process."""
+    """Waits for the awaitable or future that a handler or initializer returns.
+
+    All awaitables of a worker run in one event loop.
+    """
 
     _runner: asyncio.Runner | None = None
 

@@ -1,9 +1,10 @@
 """Keep the output of acked jobs from being lost in a worker's buffers.
 
-Regular files are flushed after every job, whenever they were opened. The remaining output is
-written when the worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this
-module performs the steps of a normal exit, but only for the worker's own objects. Finalizing the
-whole interpreter would also close connections and delete files that belong to the supervisor.
+After every successful job, stdout and the regular files from open() are flushed to the operating
+system, including files that were opened before the job. The remaining output is written when the
+worker exits. `multiprocessing` ends a forked process with `os._exit()`, so this module performs the
+steps of a normal exit, but only for the worker's own objects. Finalizing the whole interpreter
+would also close connections and delete files that belong to the supervisor.
 """
 
 from __future__ import annotations
@@ -176,7 +177,10 @@ def _needs_flush(file: Any) -> bool:
 
 
 def before_fork() -> Files:
-    """Flush and return the supervisor's files, so that a worker inherits no buffered output."""
+    """Flush the supervisor's buffered regular files, so that a worker inherits empty buffers.
+
+    Return the files that were flushed successfully. Errors are ignored.
+    """
     flushed = []
     for reference in regular_files():
         with contextlib.suppress(AttributeError, OSError, ValueError):

@@ -10,7 +10,11 @@ ATTEMPTS = 5
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """Limits on attempts and on time. Times are in seconds, and None means no limit."""
+    """Limits on attempts and on time. Times are in seconds.
+
+    For `timeout` and `grace`, None means no limit. If `max_attempts` is None, the queue's limit
+    applies, or ATTEMPTS if the queue has none.
+    """
 
     max_attempts: int | None
     backoff: tuple[float, ...] | None  # None selects the queue's backoff.

@@ -71,8 +71,9 @@ class Shutdown:
             return
         now = time.monotonic()
         repeated, self.signal = bool(self.signal), number
-        # Return at once for a repeated signal. Signal handlers can interrupt each other, so under
-        # a flood of signals a slow handler would exceed the recursion limit.
+        # Return at once for a signal within DUPLICATE_WINDOW_S of the last one that was handled.
+        # Signal handlers can interrupt each other, so under a flood of signals a slow handler would
+        # exceed the recursion limit.
         if now - self._handled_at <= DUPLICATE_WINDOW_S:
             return
         self._handled_at = now

@@ -35,7 +35,12 @@ class Summary:
 
     @property
     def exit_code(self) -> int:
-        """The status with which `mpqueue work` would exit. It is 0 if nothing failed."""
+        """The status with which `mpqueue work` would exit.
+
+        It is 0 unless the run had a termination signal, an unclean worker exit, corruption, an
+        undecodable item or a dead letter. The first of these that applies determines the status. A
+        failed attempt does not affect it.
+        """
         if self.signal:
             return 128 + self.signal
         if self.unclean_exits:

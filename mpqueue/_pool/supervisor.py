@@ -184,7 +184,10 @@ class Supervisor(ABC):
                 callbacks[descriptor]()
 
     def stop(self, error: Exception | None = None) -> None:
-        """Start no further job, and let the running ones finish within the grace period."""
+        """Start no further job, and let the running ones finish within the grace period.
+
+        The first `error` that is not None is saved in `self.error`. This method does not wait.
+        """
         self.error = self.error or error
         if self.stopping:
             return
@@ -204,7 +207,10 @@ class Supervisor(ABC):
                 child.signal(signal.SIGKILL)
 
     def describe_exit(self, child: Child, code: int) -> str:
-        """Describe how a process ended. A negative status is the number of a fatal signal."""
+        """Describe how a process ended: by a timeout, with an exit status, or by a signal.
+
+        A negative `code` is the negated number of the signal.
+        """
         if child.timed_out and self.policy.timeout is not None:
             return f"took longer than {human_time(self.policy.timeout)}"
         if code >= 0:
@@ -225,7 +231,11 @@ class Supervisor(ABC):
             self.cancel()
 
     def _enforce_deadlines(self, now: float) -> None:
-        """Send SIGTERM to overdue children, followed by SIGKILL after `policy.kill_after`."""
+        """Signal the busy children whose job has timed out, or all if the grace period is over.
+
+        A child gets SIGTERM, and SIGKILL `policy.kill_after` seconds later. If `kill_after` is 0,
+        it gets only SIGKILL.
+        """
         grace_is_over = self._grace_ends <= now
         if grace_is_over:
             self._grace_ends = math.inf

@@ -48,9 +48,9 @@ class Worker(Child):
         self.quitting = False
         """Whether the process has been told to quit."""
         self.exit_failure: str | None = None
-        """Why the process could not write its output at exit, "" if it could, or None so far."""
+        """What failed while the process was exiting, "" if nothing did, or None if unreported."""
         self.compressed_file = ""
-        """The path of a compressed file that the process keeps open, if any."""
+        """The path of a compressed file that was open after the first successful job, or ""."""
         self.lingering = False
         """Whether the process has quit, but its subprocesses are still running."""
         self.quit_by = math.inf

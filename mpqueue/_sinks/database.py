@@ -1,4 +1,4 @@
-"""Adapters for sqlite3 and psycopg 3 connections, used by the inbox, the outbox and the relay.
+"""Adapters for sqlite3 and psycopg 3 connections, used mainly by the inbox and the outbox.
 
 An adapter begins and ends transactions on the user's connection in any autocommit mode. It never
 closes the connection or changes its settings.
@@ -67,7 +67,11 @@ class Database(Protocol):
         """
 
     def require_idle(self) -> None:
-        """Raise TransactionError if the user has a transaction open."""
+        """Raise TransactionError if the user has a transaction open.
+
+        A PostgreSQL connection in pipeline mode is also refused. With sqlite3's autocommit=False, a
+        transaction counts as open only once it has written.
+        """
 
     def require_transaction(self) -> None:
         """Raise TransactionError if the next statement would be autocommitted."""
@@ -91,7 +95,7 @@ class Database(Protocol):
         """Run the statements in one transaction unless the table exists.
 
         Raises:
-            WeakDurability: The existing table would not survive a crash.
+            WeakDurability: The table exists in PostgreSQL, but is unlogged or temporary.
         """
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:

@@ -3,7 +3,8 @@
 I1  An offset is the (epoch, sequence number) of the frame that currently stores an item. Offsets
     are unique. A moved item keeps its id but gets a new offset.
 I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed items are delivered
-    out of order, so it moves them to the tail of the queue, where they get new offsets.
+    out of order, so it moves them to the tail of the queue, where they get new offsets. If there is
+    no space for the move, an item that has not been overtaken keeps its offset and is returned.
 I3  An item that the sink rejects stays in the queue until there is space for its dead letter, and
     later items overtake it. `Sequencer.in_order` never returns that item again. Its offset may be
     below the sink offset by then, so the caller would ack it as if it had been sent.
@@ -104,9 +105,12 @@ class Sequencer:
     def in_order(self, items: list[Item[Any]]) -> list[Item[Any]]:
         """Return the reserved items that can be sent now without breaking the offset order.
 
-        Each other item is moved to the end of the queue, or dead-lettered if it was rejected
-        earlier. If there is no space for that, the item is postponed, which means that it returns
-        to the queue with a short delay.
+        The result can include items that were already sent, which the caller must ack without
+        sending them again.
+
+        An item that is not returned is moved to the end of the queue, or dead-lettered if it was
+        rejected earlier. If there is no space for that, the item is postponed, which means that it
+        returns to the queue with a short delay.
         """
         if self._reasons or self.rejected_up_to:
             items = [item for item in items if not self._retry_rejected(item)]
@@ -140,7 +144,7 @@ class Sequencer:
         return True
 
     def reject(self, item: Item[Any], reason: str) -> bool:
-        """Dead-letter an item. If there is no space for that, postpone it and return False."""
+        """Dead-letter an item and return True. Without space, postpone it and return False."""
         try:
             item.dead_letter(reason)
         except (Full, NoSpace) as error:
@@ -169,7 +173,8 @@ class Sequencer:
     def await_postponed(self) -> bool:
         """Wait until the items that were postponed for lack of space are ready again.
 
-        Call this when no item is ready. Returns False if no item was postponed.
+        Call this when no item is ready. Returns True after waiting, or False at once if no item was
+        postponed since the previous call.
 
         Raises:
             Full, NoSpace: No item could be passed on or moved since the previous call.

@@ -16,16 +16,17 @@ I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if t
     the other one still covers every acked item.
 
 Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
-renames F to F.1. An interrupted rotation leaves an unused name, which the next rotation fills.
-A new F gets the mode, owner and group of the previous one, and a new F.mark gets those of F.
+renames F to F.1. N never exceeds `backups`, so the oldest file is overwritten at that limit. An
+interrupted rotation leaves an unused name, which the next rotation fills. A new F gets the mode,
+owner and group of the previous one, and a new F.mark gets those of F.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power cut may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
-before each batch. Entries that they remove are not written again, with one exception: if entries
-contain their positions and the last entry of F is before P, then F was replaced by an older copy or
-lost its end. P is then moved back to that entry.
+before each batch, by a change of the inode or the size. Entries that they remove are not written
+again, with one exception: if entries contain their positions and the last entry of F is before P,
+then F was replaced by an older copy or lost its end. P is then moved back to that entry.
 """
 
 from __future__ import annotations
@@ -91,9 +92,11 @@ class RotatingFile:
             path: The file to append to.
             queue: The queue's UUID. A checkpoint written for another queue is ignored.
             synced: Whether each batch is flushed to disk.
-            max_bytes: Rotate before an entry that would make the file larger than this.
+            max_bytes: Rotate before an entry that would make the file larger than this, unless the
+                file is empty. None disables rotation.
             backups: The number of rotated files to keep, or None to keep all.
-            private: Whether only the owner may read the file if it has no predecessor.
+            private: Whether a new file gets mode 0600 if there is no earlier file to copy a mode
+                from.
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
             on_warning: Receives warnings for the operator.
@@ -164,7 +167,11 @@ class RotatingFile:
         return self._position if self._position != (0, 0) else None
 
     def contains(self, position: Position) -> bool:
-        """Return whether the item at `position` was written to this file or a rotated one."""
+        """Return whether `position` is at or before that of the last entry written.
+
+        Such an item is assumed to be in this file or a rotated one, and the files are not searched.
+        After `forget_position()`, the result is False until the next entry is written.
+        """
         return self._position_trusted and position <= self._position
 
     def forget_position(self) -> None:
@@ -172,7 +179,12 @@ class RotatingFile:
         self._position_trusted = False
 
     def refresh(self) -> None:
-        """Update `position` if another program has replaced the file with an older copy."""
+        """Pick up changes that another program has made to the file.
+
+        `position` moves back if the file has lost its last entries and `position_of` was given.
+        Nothing happens if the file is missing, its descriptors were closed, or an interrupted batch
+        is still to be resumed.
+        """
         if not self._resuming and not self._lost and os.path.exists(self.path):
             self._follow()
 
@@ -355,7 +367,11 @@ class RotatingFile:
         self._flush_directory()
 
     def _adopt(self, size: int) -> None:
-        """Treat the first `size` bytes as committed, and add a final newline if they lack one."""
+        """Treat the first `size` bytes as committed, and add a final newline if they lack one.
+
+        If `position_of` finds that the file's last entry precedes `position`, move `position` back
+        to that entry.
+        """
         self._size = size
         self._tail = _bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
@@ -426,7 +442,7 @@ class RotatingFile:
                 self._resuming = saved.appending or rebooted
 
     def _find_inode(self, inode: int) -> str | None:
-        """Return the path of the current or rotated file that has this inode."""
+        """Return the path of the current or rotated file that has this inode, or None."""
         names = [self.path]
         prefix = os.path.basename(self.path) + "."
         for name in os.listdir(os.path.dirname(self.path)):

@@ -17,6 +17,10 @@ _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 def is_shared(error: object, depth: int = 0) -> bool:
     """Return whether `error` may be ending the blocks of several items.
 
+    This is the case if an `ExitStack` exits the block. It is also the case for a cancellation or
+    any other BaseException that is neither an Exception nor SystemExit, if no asyncio loop is
+    running or another task is being canceled.
+
     Args:
         error: The exception that is ending the block.
         depth: The number of frames between the caller and the code that exits the block.

@@ -75,7 +75,7 @@ def capture(depth: int) -> Stack:
 
 
 def is_application(frame: FrameType) -> bool:
-    """Return whether the frame belongs to the application and not to a library that runs it."""
+    """Return whether the frame is outside the standard library, mpqueue, AnyIO, Trio and uvloop."""
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _RUNNERS
 
 
@@ -86,7 +86,7 @@ def running_loop() -> Any:
 
 
 def task_cancellations() -> int:
-    """Return how often the current asyncio task was canceled, or 0 outside a task."""
+    """Return the current asyncio task's number of pending cancellations, or 0 outside a task."""
     task = (loop := running_loop()) and sys.modules["asyncio"].current_task(loop)
     return task.cancelling() if task else 0
 

@@ -43,7 +43,11 @@ class ControlFlow:
         return found
 
     def reachable(self, starts: Iterable[int], stops: Container[int] = ()) -> set[int]:
-        """Return the offsets that can run after one of `starts`, up to and including `stops`."""
+        """Return the offsets that can run after one of `starts` if no exception is raised.
+
+        A path ends at an offset in `stops`, which is included. An offset in `starts` is included
+        only if a path leads to it.
+        """
         pending, found = list(starts), set[int]()
         while pending:
             new = set(self.successors(pending.pop())) - found

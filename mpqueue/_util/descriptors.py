@@ -61,7 +61,10 @@ def inherit_owner(fd: int, model: os.stat_result) -> None:
 
 
 def inherit_access(fd: int, model: os.stat_result) -> None:
-    """Give a new file the owner, group and mode of `model`. The owner always gets write access."""
+    """Give a new file the owner, group and mode of `model`, as far as this user is allowed to.
+
+    Execute bits are not copied, and the owner can always read and write.
+    """
     inherit_owner(fd, model)
     mode = model.st_mode & 0o666 | 0o600
     # If the file has a different group than `model`, give that group no more permissions than other
@@ -81,7 +84,11 @@ def stat_first(*paths: str) -> os.stat_result | None:
 
 
 def open_or_create(path: str, flags: int, model: os.stat_result | None, mode: int) -> int:
-    """Open a file. A new file gets the permissions of `model` if given, else `mode` less umask."""
+    """Open a file, creating it if necessary, and return its descriptor.
+
+    A new file gets the owner, group and mode of `model`. If `model` is None, the file gets `mode`
+    as modified by the umask.
+    """
     reserve_standard_streams()
     try:
         fd = os.open(path, flags | os.O_CREAT | os.O_EXCL, mode if model is None else 0o600)

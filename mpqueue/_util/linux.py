@@ -101,6 +101,8 @@ def is_locked(descriptor: int, byte: int) -> bool:
 def tee(source: int, target: int, size: int) -> int:
     """Copy up to `size` bytes between two pipes without consuming them, and return their number.
 
+    The result is 0 if the source pipe is empty and has no writer.
+
     Raises:
         BlockingIOError: The source pipe is empty and still has a writer.
     """
@@ -119,7 +121,10 @@ def thread_id() -> int:
 
 
 def drop_descriptor_table() -> bool:
-    """Give the calling thread its own, empty descriptor table. Return False before Linux 5.9."""
+    """Give the calling thread its own, empty descriptor table, and return whether that worked.
+
+    The system call needs Linux 5.9.
+    """
     import ctypes
 
     arguments = _SYS_CLOSE_RANGE, 0, 2**31 - 1, _CLOSE_RANGE_UNSHARE

@@ -24,7 +24,8 @@ def refuse_yield(depth: int = 0) -> None:
     """Raise UnsettledItem if the `with` block that will settle the item contains a yield.
 
     The check applies to the innermost `with` block on the call stack, so it also works if the item
-    is entered through a wrapper or an `ExitStack`.
+    is entered through a wrapper or an `ExitStack`. A generator that implements a context manager
+    may yield, and the check then applies to its caller's block instead.
 
     Args:
         depth: The number of frames to skip, starting with the caller's.

@@ -8,7 +8,7 @@
 ...                 with item:  # acks on success, nacks on an exception
 ...                     await handle(item.body)
 
-Waiting for an item needs no thread, because the event loop watches `Consumer.fileno()`. A put is
+Waiting for an item needs no thread, because the event loop watches `Consumer.fileno()`. `put()` is
 first tried on the loop. It uses a thread only to wait for free space, the header lock or the disk.
 
 Each object belongs to one event loop and one process. In a forked child, `close()` does nothing and

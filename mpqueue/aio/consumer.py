@@ -441,8 +441,8 @@ class _Items(LoopState[T]):
 def _close(consumer: Consumer[Any], shutdown: threading.Event) -> None:
     """Close a consumer in a worker thread.
 
-    If `shutdown` is set, the process is exiting, so no delivery attempt is counted for the items in
-    flight.
+    `shutdown` is set if the process or its event loop is shutting down in an orderly way. In that
+    case, no delivery attempt is counted for the items in flight.
     """
     # Raise SystemExit for a shutdown. While it is propagating, close() counts no attempt for the
     # items in flight.

@@ -2,7 +2,8 @@
 
 A put has two steps. Writing the item takes microseconds and is tried on the event loop. Writes that
 would block run in a thread, one at a time in FIFO order. If the durability policy requires a flush,
-the put then waits for it in a thread. Concurrent puts share that flush.
+the put then waits for it in a thread. Concurrent puts share that flush, except under the "sync"
+policy. `put_many()` always performs both steps in a thread.
 """
 
 from __future__ import annotations
@@ -78,10 +79,11 @@ class AsyncQueue(Generic[T]):
     ) -> int:
         """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Puts that wait for free space complete in FIFO order. If the call is canceled while it
-        waits behind other puts, the item is not added. If it is canceled during the flush, the
-        item is in the queue. If it is canceled while waiting for free space or the header lock,
-        the item may still be added within the next 0.25 seconds.
+        Puts that wait for free space complete in FIFO order, except that a put whose timeout
+        expires makes one last try out of turn. If the call is canceled while it waits behind other
+        puts, the item is not added. If it is canceled during the flush, the item is in the queue.
+        If it is canceled while waiting for free space or the header lock, the item may still be
+        added within the next 0.25 seconds.
 
         Args:
             item: A bytes-like object, or a value that the queue's codec accepts.
@@ -240,7 +242,8 @@ class AsyncQueue(Generic[T]):
 
         `try_now()` writes without blocking, or returns None. In that case, `claim(seconds)` writes
         in a thread and waits that long for free space. It is repeated until the deadline, after
-        which its Full exception propagates.
+        which its Full exception propagates. If the deadline passes while earlier puts are still
+        waiting, `claim(0)` is called once, ahead of them.
         """
         coordinator = self._get_coordinator()
         coordinator.waiting += 1

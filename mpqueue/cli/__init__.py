@@ -28,7 +28,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run_command(command: Callable[[], int]) -> int:
-    """Call `command`, and convert its errors and termination signals to an exit code."""
+    """Call `command`, and convert its errors and termination signals to an exit code.
+
+    An exception that `exit_codes.for_error` does not recognize propagates.
+    """
     signals = Interrupts()
     try:
         with signals:

@@ -91,7 +91,7 @@ class Parser(argparse.ArgumentParser):
         return parsed, rest
 
     def error(self, message: str) -> NoReturn:
-        """Exit with a usage error. URLs are abbreviated, because they can contain passwords."""
+        """Exit with a usage error. All text after "://" is hidden, as a URL can have a password."""
         super().error(re.sub(r"://.+", "://...", message, flags=re.DOTALL))
 
     def format_help(self) -> str:

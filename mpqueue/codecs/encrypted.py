@@ -12,9 +12,9 @@ Layout of a stored item (offset, size and contents, with little-endian integers)
 Invariants:
 
 E1  Items are encrypted with a session key, derived from the user's key by HKDF-SHA256 with the
-    queue's UUID and a random 128-bit salt. A session covers `SESSION` items of one codec object in
-    one process. No persistent state is involved, so a fork, a restored backup or a power cut
-    cannot cause a session key to be reused.
+    queue's UUID and a random 128-bit salt. A session covers up to `SESSION` items of one codec
+    object in one process. No persistent state is involved, so a fork, a restored backup or a power
+    cut cannot cause a session key to be reused.
 E2  A nonce is 96 random bits. The probability of a repeated nonce is below 2^-57 for one session
     and below 2^-28 for 2^48 items.
 E3  The tag also authenticates the 36-byte header, the queue's UUID and the codec name. The sequence

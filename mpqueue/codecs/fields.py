@@ -50,14 +50,20 @@ class FieldCipher:
             return None
 
     def encrypt_reason(self, reason: str) -> str:
-        """Return the stored form of a reason. The reasons in _FIXED_REASONS are not encrypted."""
+        """Truncate a reason to REASON_MAX bytes, encrypt it and return it as text.
+
+        The reasons in _FIXED_REASONS are returned unchanged.
+        """
         if reason in _FIXED_REASONS:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
         return PREFIX + base64.b64encode(self._reasons.encode(data)).decode()
 
     def decrypt_reason(self, stored: str) -> str:
-        """Return the reason, or a placeholder if it cannot be decrypted."""
+        """Return the decrypted reason, or UNREADABLE if decryption fails.
+
+        A reason that was stored without encryption is returned unchanged.
+        """
         if not stored.startswith(PREFIX):
             return stored
         try:

@@ -6,6 +6,7 @@ K1  A user's key is used only as input to HKDF-SHA256, salted with the queue's U
     share a key therefore use unrelated subkeys.
 K2  A queue records the IDs and check values of its 16 newest keys, never the keys themselves. A
     check value is 16 bytes of HKDF output, which detects a wrong key without revealing the key.
+    A `StoreQueue` records all its keys in this way.
 K3  To open a queue, the caller must supply its newest key, and every supplied key with a recorded
     ID must match. A wrong or missing key is detected before anything is written.
 K4  Deduplication must survive key rotation, so each queue has one permanent dedup secret, derived

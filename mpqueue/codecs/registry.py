@@ -151,9 +151,10 @@ def warn_if_key_is_unused(name: str, path: str) -> None:
 
 
 def verify(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:
-    """Check the caller's codec and keys against the queue's record before a handle is opened.
+    """Check, before a handle is opened, that the caller can decode the queue's items.
 
-    Raises the same exceptions as `recorded`, or KeyMismatch for a wrong or missing key.
+    If `codec` is None, raise the same exceptions as `recorded`. If it is an `Aes` codec with the
+    recorded name, raise KeyMismatch for a wrong or missing key. Other codecs are not checked here.
     """
     name = record[1]
     if codec is None:
@@ -171,7 +172,7 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
 
 
 def decoder(codec: Codec[Any], path: str) -> Callable[[Item[Any]], Any]:
-    """Return a function that decodes an item and reports failures as CodecError."""
+    """Return a function that decodes an item. It wraps any error but MemoryError in CodecError."""
     decode, name = codec.decode, codec.name
 
     def value(item: Item[Any]) -> Any:

@@ -124,7 +124,7 @@ class Backend(BaseTaskBackend):
         Use the handle for statistics and dead letters. It is shared, so do not close it.
 
         Args:
-            name: One of the names in `QUEUES`.
+            name: One of the names in `QUEUES`, or any valid name if `QUEUES` is empty.
 
         Raises:
             ImproperlyConfigured: The backend's settings are invalid or do not list the queue.

@@ -1,7 +1,7 @@
 """Find the tasks of a project.
 
-A queue item selects one of these tasks by name. It can never cause an import or select another
-callable, so write access to a queue does not allow running arbitrary code.
+A queue item selects one of these tasks by name. It can never choose a module to import or select
+another callable, so write access to a queue does not allow running arbitrary code.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ def discover() -> None:
 
 
 def find(name: str) -> Task | None:
-    """Return the task whose `module_path` is `name`, or None if there is none."""
+    """Return the task whose `module_path` is `name`, or None if there is none.
+
+    If the name is not known yet, `discover` is called first.
+    """
     if name not in _tasks:
         discover()
     return _tasks.get(name)

@@ -30,7 +30,7 @@ _FIELDS = {"task": str, "args": list, "kwargs": dict, "id": str, "run_after": fl
 
 
 def close_connections() -> None:
-    """Close the supervisor's connections, so that forked workers do not share their sockets."""
+    """Close the database and cache connections, so that forked workers do not share them."""
     for connection in db.connections.all(initialized_only=True):
         connection.close()
         if hasattr(connection, "close_pool"):
@@ -39,7 +39,10 @@ def close_connections() -> None:
 
 
 def load_tasks(initializer: str | None) -> object:
-    """Prepare a worker, and then call the project's own initializer."""
+    """Set up Django and import the tasks in a worker, and then call the project's initializer.
+
+    `initializer` is the importable name of a function, or None. Return that function's result.
+    """
     if not apps.ready:  # The worker was not forked from the supervisor.
         django.setup()
     discovery.discover()
@@ -47,7 +50,11 @@ def load_tasks(initializer: str | None) -> object:
 
 
 def run_task(alias: str, queue_name: str, message: Any) -> None:
-    """Run the task that a queue item describes, with the cleanup that Django gives a request."""
+    """Run the task that a queue item describes, with the cleanup that Django gives a request.
+
+    Raise Reject if the item does not describe a task, and LookupError if the task is unknown. An
+    exception from the task propagates to the pool.
+    """
     result = _result(alias, queue_name, message)
     db.reset_queries()
     db.close_old_connections()

@@ -106,7 +106,10 @@ class Command:
 
 
 def _program(command: str) -> str:
-    """Return the program name without the variable assignments, which may contain secrets."""
+    """Return the program name without the variable assignments, which may contain secrets.
+
+    Return "sh" if the name cannot be safely separated from the assignments.
+    """
     first = command.split()[0]
     if "=" not in first:
         return first

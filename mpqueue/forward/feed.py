@@ -1,7 +1,7 @@
 """Reserve ordered batches of items for the forwarder.
 
 I1  Deliveries have no lease, so that an outage does not dead-letter items.
-I2  Releasing an item does not count as a delivery attempt.
+I2  Returning an item to the queue with `Feed.release` does not count as a delivery attempt.
 I3  At most one batch is reserved ahead of the one that is being sent.
 """
 
@@ -25,7 +25,7 @@ class Batch(NamedTuple):
 
 
 class Feed:
-    """Hold the current batch and, when there is a backlog, a prefetched one."""
+    """Hold the current batch and at most one more, which the sink requests with `prefetch()`."""
 
     def __init__(
         self,
@@ -55,7 +55,10 @@ class Feed:
         return self._current
 
     def prefetch(self) -> None:
-        """Reserve the next batch if the current one is full, which indicates a backlog."""
+        """Reserve the next batch without waiting, if the current one has `max_items` items.
+
+        Such a batch indicates a backlog. A queue error or OSError is saved for `take()` to raise.
+        """
         backlog = self._current and len(self._current.items) == self._max_items
         if backlog and self._prefetched is None:
             try:
@@ -64,7 +67,7 @@ class Feed:
                 self._prefetched = error
 
     def release(self) -> None:
-        """Return all unsettled items to the queue."""
+        """Return the unsettled items of the current and the prefetched batch to the queue."""
         if self._current is not None:
             _release(self._current.items)
             self._current = None

@@ -59,9 +59,9 @@ class LinesFile:
             raise SinkUnavailable(str(error)) from error
 
     def _has_checkpoint(self) -> bool:
-        """Return whether the output file's checkpoint stores a sink offset for this queue.
+        """Return whether the output file has a valid checkpoint that names this queue.
 
-        Raise SinkRefused if the path is not a regular file or has the items of another queue.
+        Raise SinkRefused if the path is not a regular file, or the checkpoint names another queue.
         """
         if os.path.exists(self._path) and not os.path.isfile(self._path):
             raise SinkRefused("the path is not a regular file; use exec: for pipes and devices")

@@ -9,7 +9,7 @@ I2  After an error, unconfirmed items are released without counting a delivery a
     connection reads the sink's offset again.
 I3  Records are sent in offset order, so a sink that has stored a record has also stored every
     record that was sent before it. When a delayed item becomes due, it is moved to the end of the
-    queue and gets a new offset.
+    queue and gets a new offset. See `mpqueue._sinks.offsets` for the case of a full queue.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Forwarder:
         name: The queue's name in the sink. Defaults to the previously used name, or else the name
             of the queue's directory.
         batch: The maximum number of records in a batch.
-        batch_bytes: The maximum total body size of a batch, in bytes.
+        batch_bytes: The maximum total body size of a batch, in bytes. A single item may exceed it.
         linger: Seconds to wait for more items after the first item of a batch.
         retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
             first connection is raised, and later failures are retried indefinitely.
@@ -77,7 +77,7 @@ class Forwarder:
     """
 
     sent: int = 0
-    """The number of records that the sink has accepted."""
+    """The number of records that the sink has accepted, excluding those counted in `resent`."""
     skipped: int = 0
     """The number of items that were acked without being sent because the sink already had them."""
     resent: int = 0
@@ -150,12 +150,13 @@ class Forwarder:
 
         Args:
             once: Return as soon as no item is ready.
-            heartbeat: A heartbeat callback, called between batches, between retries and while idle.
+            heartbeat: A function that is called between batches, between retries and while idle.
             interval: The maximum number of seconds between heartbeats while idle.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
-            SinkUnavailable: The sink was unavailable for longer than `retry_timeout`.
+            SinkUnavailable: The sink was unavailable for longer than `retry_timeout`, or the first
+                connection failed and `retry_timeout` is None.
             SinkRefused: The sink is misconfigured or does not match this queue.
             SinkLost: `strict` is set, and the sink has lost records that cannot be resent.
             Full, NoSpace: `once` is set, and all other items have been sent, but there is no space
@@ -205,7 +206,8 @@ class Forwarder:
     def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
 
-        The consumer role is held during the call. The call sets `missing`.
+        The consumer role is held during the call. The call sets `missing`. Connecting can change
+        the sink: it may create the tables or the stream, and registers the queue in PostgreSQL.
 
         Returns:
             The offset of the sink's last record from this queue, or None if it has none.
@@ -341,7 +343,10 @@ class Forwarder:
     # ---- Connecting
 
     def _connect(self, reconciler: Reconciler, file: StateFile, lost_before: int) -> None:
-        """Connect, and then resend or count every confirmed record that the sink has lost."""
+        """Connect, and resend the confirmed records that the sink has lost.
+
+        Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
+        """
         resent, unreported = self.resent, file.state.unreported
         reconciler.connect()
         self._reached = True

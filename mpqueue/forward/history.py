@@ -63,7 +63,8 @@ def newest_settled(queue: Queue[Any]) -> Position:
 def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterator[Record]:
     """Yield the records that the sink has lost and that the queue's files still contain.
 
-    An item that was put after the time `latest` cannot have been sent, whatever its position.
+    Items that were put after the Unix time `latest` are omitted, because they cannot have been
+    sent, whatever their position. If `latest` is 0, there is no such limit.
     """
     missing = ledger.between(ledger.sink, ledger.confirmed)
     if not missing:

@@ -97,7 +97,8 @@ class NatsSubject:
         self._warned = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
-        # The stream's consumers at the last check, as returned by _find_consumers().
+        # The result of _find_consumers() at the last check. It is empty unless the stream has
+        # interest retention and allow_weak is not set.
         self._consumers: set[tuple[str, str]] = set()
         self._subject = ""
         self._uuid = ""
@@ -204,7 +205,11 @@ class NatsSubject:
         await self._check_settings()
 
     async def _check_settings(self) -> None:
-        """Refuse a stream that can discard messages."""
+        """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
+
+        With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
+        stream's state, size limits, creation time and consumers for other methods.
+        """
         found, self._created = await self._stream_info()
         config, self._state = found.config, found.state
         has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
@@ -244,7 +249,11 @@ class NatsSubject:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
 
     async def _check_nothing_discarded(self) -> None:
-        """Raise if the stream may have discarded the messages sent since the previous check."""
+        """Raise if the stream may have discarded the messages sent since the previous check.
+
+        This is the case if its settings are no longer acceptable, if it was recreated, or if it has
+        interest retention and none of its earlier consumers remains.
+        """
         created, consumers = self._created, self._consumers
         await self._check_settings()
         if created != self._created:
@@ -317,7 +326,10 @@ class NatsSubject:
         await asyncio.gather(*others, return_exceptions=True)
 
     async def _find_last(self) -> tuple[Offset | None, int]:
-        """Return the offset and receipt of the last stored message before any missing one."""
+        """Return the offset and receipt of the last stored message before any missing one.
+
+        Return (None, 0) if there is no such message.
+        """
         await self._check_settings()
         last = await self._message(subject=self._subject)
         if last is not None and self._offset(last) == self._confirmed:
@@ -345,11 +357,13 @@ class NatsSubject:
         return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
-        """Read the newest messages.
+        """Read the subject's newest messages, in growing ranges that go back from `last`.
 
-        Returns:
-            The successor of each offset, the receipt of each offset, and the highest offset whose
-            message has the `Mpq-Whole` header.
+        Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
+        header, or when about `_GAP_SEARCH_LIMIT` messages have been read.
+
+        Return three values: a map from each offset to the offset of its successor, a map from each
+        offset to its receipt, and the highest offset that has the `Mpq-Whole` header, or (0, 0).
         """
         links: dict[Offset, Offset] = {}
         receipts: dict[Offset, int] = {}
@@ -374,7 +388,8 @@ class NatsSubject:
     async def _confirmed_is_intact(self, last: Any = None) -> bool:
         """Return whether the confirmed message still exists or was removed by normal retention.
 
-        `last` is the subject's newest message.
+        The result is False if no message has been confirmed, or if it is already known to be lost.
+        `last` is the subject's newest message, if the caller has read it.
         """
         if self._confirmed is None or self.receipt < 0:
             return False
@@ -438,7 +453,12 @@ class NatsSubject:
         return accepted
 
     async def _send(self, batch: Sequence[Record]) -> int:
-        """Send records, and return the number of leading ones that the stream has stored."""
+        """Send records, and return the number of leading ones that the stream has stored.
+
+        The result is at least 1, and is less than the batch size only if a record is too large.
+        Raise RecordRefused if that is the first record, and SinkUnavailable for any other
+        rejection.
+        """
         acks: dict[int, Any] = {}
         pending, salt = list(range(len(batch))), 0
         while pending:
@@ -488,7 +508,10 @@ class NatsSubject:
         return self._acks
 
     def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:
-        """Return the records before the first one that exceeds the server's size limits."""
+        """Return the records before the first one that exceeds the server's size limits.
+
+        Raise RecordRefused if the first record of the batch exceeds them.
+        """
         limit, bound = self._size_max
         for number, record in enumerate(batch):
             size = _size(record)
@@ -504,7 +527,10 @@ class NatsSubject:
         return batch
 
     def _has_capacity(self, batch: Sequence[Record]) -> bool:
-        """Return whether the batch fits in the stream with a wide margin for other publishers."""
+        """Return whether the batch fits in the stream with a wide margin for other publishers.
+
+        The result is always True unless the stream rejects new messages at a size or count limit.
+        """
         config, state = self._config, self._state
         bounded = (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
         if not bounded or config.discard != api.DiscardPolicy.NEW:
@@ -531,7 +557,11 @@ class NatsSubject:
 
 
 def _count_accepted(responses: Sequence[Any]) -> int:
-    """Return the number of leading messages that the server has acknowledged."""
+    """Return the number of leading messages that the server has acknowledged.
+
+    Counting stops at a message that is too large, and RecordRefused is raised if that is the first
+    message. If counting reaches any other failed message, SinkUnavailable is raised.
+    """
     for number, response in enumerate(responses):
         error = response.get("error", {})
         if not error and response.get("seq"):  # Only stored messages get a sequence number.

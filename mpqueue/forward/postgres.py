@@ -91,7 +91,7 @@ _REFUSALS = (
     "FATAL: role",
     "FATAL: database",
 )
-"""Permanent connection errors. They are matched by text because they have no SQLSTATE."""
+"""Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
 _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
 
 
@@ -147,7 +147,10 @@ class PostgresTables:
             self._check_tables()
 
     def _check_tables(self) -> None:
-        """Raise if the tables cannot be written or lose their rows in a crash."""
+        """Raise if mpq_message cannot be written, or if a table is unlogged without `allow_weak`.
+
+        Also record whether mpq_message has a trigger that could discard rows.
+        """
         execute = self._session.execute
         execute(f"EXPLAIN INSERT INTO {_COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
         if (unlogged := execute(_UNLOGGED).fetchone()) and not self._options.allow_weak:
@@ -270,7 +273,11 @@ class PostgresTables:
         return b"".join(parts)
 
     def _stored_offsets(self, batch: Sequence[Record]) -> set[Offset]:
-        """Return the offsets that are already stored, for example after mpq_source was edited."""
+        """Return the offsets in the batch's range that already have a row in mpq_message.
+
+        Such rows can exist after mpq_source was edited. Raise SinkRefused if a row has the offset
+        of a record in the batch, but a different body or enqueue time.
+        """
         with self._watchdog.limit():
             rows = self._session.execute(
                 "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "

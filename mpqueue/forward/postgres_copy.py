@@ -23,7 +23,11 @@ class Copy:
     """
 
     def __init__(self, connection: PGconn, statements: bytes) -> None:
-        """Send statements that end with COPY FROM STDIN. No transaction may be open."""
+        """Send statements that end with COPY FROM STDIN.
+
+        They form their own transaction, unless the caller has opened one. In that case, the caller
+        must also commit it or roll it back.
+        """
         self._connection = connection
         connection.send_query(statements)
         self._flush()
@@ -39,13 +43,16 @@ class Copy:
         self._flush()
 
     def end(self, failure: bytes | None = None) -> None:
-        """End the data. The server commits, or rolls back with `failure` as the error message."""
+        """End the data, or make the COPY fail with `failure` as the error message."""
         while not self._connection.put_copy_end(failure):
             self._flush()
         self._flush()
 
     def wait_committed(self) -> int:
-        """Wait for the commit and return the number of inserted rows."""
+        """Wait for the request to finish, and return the number of rows that COPY inserted.
+
+        The rows are committed on return, unless the caller has a transaction open.
+        """
         return self._results()[-1].command_tuples or 0
 
     def _results(self) -> list[PGresult]:

@@ -78,9 +78,10 @@ class Probe(NamedTuple):
 
     @property
     def overtaken(self) -> tuple[Position, Position]:
-        """The range of positions in the base whose records the sink has lost permanently.
+        """The range (after, until] of positions in the base whose records are permanently lost.
 
-        These records cannot be resent, because the sink already stores later ones.
+        These records cannot be resent, because the sink already stores later ones. If no record was
+        lost in this way, the range is empty.
         """
         return self.base_stored, min(self.base.position, self.position)
 
@@ -125,7 +126,7 @@ class Reconciler:
     # ---- Connecting
 
     def probe(self) -> Probe:
-        """Open the sink and validate its offset, without changing any state.
+        """Open the sink and validate its offset, without changing the ledger or the state file.
 
         Raises:
             SinkRefused: The sink has records that this queue did not send, or it is not known
@@ -158,7 +159,12 @@ class Reconciler:
         return Probe(state, base, last, base_stored, unrecorded)
 
     def _destination(self) -> tuple[State, Base]:
-        """Return the state and the base that apply to this address, name and UUID."""
+        """Return the state and the base that apply to this address, name and UUID.
+
+        If the address or the name has changed, this opens the sink to look for the queue's records.
+        If it has none although records were confirmed earlier, `acked` decides whether they are
+        resent or skipped, and SinkRefused is raised if `acked` is None.
+        """
         before, base, confirmed = self._file.state, self._file.base, self.ledger.confirmed
         name = self._name or before.name or name_of(self._queue.path)
         address = f"{_native.xxh64(self._sink.name.encode()):016x}"
@@ -206,7 +212,11 @@ class Reconciler:
         return unrecorded + sum(self.ledger.write_off_between(*each).lost for each in ranges)
 
     def connect(self) -> None:
-        """Open the sink and record its offset. A failure leaves the saved state unchanged."""
+        """Open the sink, and durably record its offset.
+
+        If the sink is unavailable or refused, the saved state is unchanged. Lost records of the
+        base that cannot be resent are counted as lost, or raise SinkLost if `strict` is set.
+        """
         found = self.probe()
         ledger, file = self.ledger, self._file
         state, base, position = found.state, found.base, found.position
@@ -308,7 +318,11 @@ class Reconciler:
         return len(records)
 
     def offer(self, records: Sequence[Record]) -> None:
-        """Record that these records are about to be sent."""
+        """Record that these records are about to be sent.
+
+        Earlier records that the sink has lost and that these would overtake are counted as lost. If
+        there are any and `strict` is set, SinkLost is raised instead.
+        """
         file, ledger = self._file, self.ledger
         resending = ledger.sink < ledger.confirmed
         self._apply(ledger.offer(spans_of(list(map(_OFFSET, records)))))
@@ -337,7 +351,7 @@ class Reconciler:
         self._file.save(self._file.state)
 
     def withdraw(self, offset: Offset) -> None:
-        """Remove an unconfirmed record that the sink has rejected."""
+        """Remove an unconfirmed record from the ledger, because the sink has rejected it."""
         self._file.apply(Change(position_of(offset) - 1, position_of(offset)))
         self._file.save(self._file.state)
 

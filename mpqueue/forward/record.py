@@ -1,7 +1,7 @@
 """The records that a sink receives, and the description of their source queue.
 
-An item that was moved or restored from a backup keeps its original id, which is sent in the
-`once-id` header.
+An item that was moved or restored from a backup keeps its original id. That id is sent in the
+`once-id` header, unless the item already has such a header.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Record(NamedTuple):
     body: bytes
     """The stored bytes, decrypted if the queue was opened with its encryption key."""
     headers: Mapping[str, str]
-    """The item's headers."""
+    """The item's headers, plus `once-id` if the item was moved or restored from a backup."""
     enqueued_at: float
     """The time of the put, in seconds since the Unix epoch."""
 

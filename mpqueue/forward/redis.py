@@ -135,7 +135,7 @@ class RedisStream:
             self._client = None
 
     def _check_stream(self) -> None:
-        """Raise if the stream cannot be written or is set to expire."""
+        """Raise if the stream cannot be written, or if it is set to expire without `allow_weak`."""
         try:
             self._client.register_script(_PROBE)(keys=[self._key])
         except errors.ResponseError as error:
@@ -153,7 +153,7 @@ class RedisStream:
             )
 
     def _check_role(self, info: dict[str, Any]) -> None:
-        """Raise if the server is not a primary of the kind that the URL's scheme specifies."""
+        """Raise if the server is a sentinel, a replica, or an unexpected Redis Cluster node."""
         mode = info.get("redis_mode") or info.get("server_mode")
         if mode == "sentinel":
             raise SinkRefused(IS_SENTINEL)
@@ -168,7 +168,11 @@ class RedisStream:
             raise SinkUnavailable(text)
 
     def _check_settings(self) -> None:
-        """Refuse or warn about server settings that can lose accepted entries."""
+        """Check the server's role and its settings, and read its limit on the size of a body.
+
+        Unless `allow_weak` is set, raise SinkRefused if the server may evict the stream or its
+        eviction policy cannot be read. A missing append-only file causes only a warning.
+        """
         settings: dict[str, str] = {}
         try:
             for pattern in ("maxmemory*", "append*", "proto-max-bulk-len"):

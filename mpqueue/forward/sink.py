@@ -1,9 +1,11 @@
 """The sink interface, its exceptions, and the lookup of sinks by URL.
 
 A sink stores the offset of its last record. After any error the forwarder reads that offset and
-resumes after it, which makes delivery exactly once. A sink must therefore never retry a write by
-itself. A failed write may store the first records of the batch, but must not skip any. A write
-must fail if the sink's offset is no longer the one that it last reported.
+resumes after it, so each record is stored once. A sink must therefore never retry a write by
+itself. A failed write may store the first records of the batch, but must not skip any. A write must
+fail if the sink's offset is no longer the one that it last reported.
+
+The `exec:` sink is an exception. It cannot store an offset, and may receive a batch twice.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class SinkRefused(SinkError):
 
 
 class SinkLost(SinkError):
-    """The sink has lost confirmed records that the queue no longer has."""
+    """The sink has lost confirmed records that cannot be resent. Raised only with `strict`."""
 
 
 class RecordRefused(SinkError):
@@ -93,7 +95,7 @@ class Sink(Protocol):
         """Read the offset of the last record that the sink has stored for this queue.
 
         Returns:
-            The offset, or None if the sink has never stored a record.
+            The offset, or None if the sink has no offset for this queue.
 
         Raises:
             SinkUnavailable: The sink cannot be reached.

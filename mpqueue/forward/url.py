@@ -90,7 +90,10 @@ def _split(url: str) -> SplitResult:
 
 
 def redacted(url: str) -> str:
-    """Return the URL without its password and its query string, which may also contain secrets."""
+    """Return the URL without its password, query string and fragment, which may contain secrets.
+
+    A user name is kept only if the URL also has a password.
+    """
     before, hosts, after = _around_hosts(url)
     parts = urlsplit(before + after)
     # A user name without a password may be a secret token.

@@ -34,12 +34,14 @@ class QueueHandler(logging.handlers.QueueHandler):
     """Put each log record into a queue as JSON.
 
     If the queue is full, the record is dropped and counted in `dropped` and in the queue's
-    `items_dropped`. When space is available again, a WARNING from the `mpqueue.logging` logger
-    reports the count. The first drop of a series, and every other failure, goes to `handleError`.
+    `items_dropped`. The next record that fits is preceded by a WARNING from the `mpqueue.logging`
+    logger that reports the count. The first drop of a series, and every other failure, goes to
+    `handleError`.
 
     The handler works in forked children. A record that is logged during a put, for example by a
-    signal handler, is put afterwards. Durability follows the queue's policy. Under "sync" and
-    "group" each log call waits for the disk, so "interval" suits most logs better.
+    signal handler, is put afterwards. If 100 such records are already waiting, it is dropped.
+    Durability follows the queue's policy. Under "sync" and "group" each log call waits for the
+    disk, so "interval" suits most logs better.
 
     Args:
         queue: An open queue, which the caller must close, or the path of a queue to open or create.
@@ -61,7 +63,7 @@ class QueueHandler(logging.handlers.QueueHandler):
     queue: Any
     """The `mpqueue.Queue` that receives the records."""
     dropped: int
-    """The number of records that this process has dropped."""
+    """The number of records that this handler has dropped. It restarts at 0 in a forked child."""
 
     def __init__(
         self, queue: mpqueue.Queue | Path, *, timeout: float | None = 0.0, **options: Any

@@ -6,8 +6,9 @@ is retried on the handlers that failed. This preserves the order, and an outage 
 toward the queue's `max_attempts`.
 
 Records are flushed and acked in batches if a handler buffers them or an ack waits for the disk. A
-batch ends when no record is ready, so it never waits for more records. After a failure, the records
-that are not known to be flushed are retried one at a time.
+batch ends when it is full, is BATCH_S old or has a failed record. It also ends when no record is
+ready, so it never waits for more records. After a failure, the records that are not known to be
+flushed are retried one at a time.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ class QueueListener(logging.handlers.QueueListener):
 
     Stopping the listener does not affect producers, and remaining records stay in the queue.
     Delivery is at least once, because a crash between a write and its ack repeats the record. Use
-    `mpqueue logd` to write each record exactly once. A handler that buffers records is flushed
-    once for a batch of up to 256 records, and receives them again if it fails.
+    `mpqueue logd` to write each record exactly once. A handler that defines its own `flush()` is
+    flushed once for a batch of up to 256 records, and receives them again if it fails. The standard
+    handlers, including `MemoryHandler`, are flushed after each record.
 
     During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
@@ -62,7 +64,8 @@ class QueueListener(logging.handlers.QueueListener):
         *handlers: The handlers or loggers that receive the records. If one passes a record on to
             other handlers, the record is acked only after those have written it.
         respect_handler_level: Skip a handler for records below its level.
-        max_attempts: The number of attempts before an unwritable record is dead-lettered.
+        max_attempts: The number of attempts before an unwritable record is dead-lettered. While the
+            listener is stopping, a record may be dead-lettered after one attempt.
 
     Raises:
         ValueError: `max_attempts` is less than 1.
@@ -335,8 +338,9 @@ class QueueListener(logging.handlers.QueueListener):
     ) -> bool:
         """Return whether the errors mean that a destination is unavailable, whatever the record.
 
-        A server that rejects one record raises OSError just as an unreachable server does, so the
-        failing handlers are probed with a short message.
+        A full disk or queue always counts as an outage. A server that rejects one record raises
+        OSError just as an unreachable server does, so the failing handlers are probed with a short
+        message.
         """
         if not any(map(_may_be_outage, errors)):
             return False
@@ -388,8 +392,8 @@ class QueueListener(logging.handlers.QueueListener):
     def handle(self, record: logging.LogRecord) -> None:
         """Pass a record to each handler that has not yet written it.
 
-        Each handler is flushed now, or at the end of the batch if it buffers records. An exception
-        from a handler is passed to that handler's `handleError`.
+        Each handler is flushed now, or at the end of the batch if it defines its own `flush()`. An
+        exception from a handler is passed to that handler's `handleError`.
 
         Args:
             record: A record that was read from the queue.

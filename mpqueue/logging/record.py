@@ -40,7 +40,7 @@ _FIELDS: dict[str, tuple[type, ...]] = {
     "stack_info": (str, _NULL),
 }
 """The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
-all other attributes of the record."""
+the record's nonstandard attributes."""
 
 # The attributes of a decoded record. Copying this is faster than building a dict.
 _ABSENT: dict[str, Any] = dict.fromkeys([*_FIELDS, "msg", "args", "exc_info"])

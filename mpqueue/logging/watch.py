@@ -22,8 +22,8 @@ from typing import Any, Literal
 WRITING_METHODS = ("handle", "emit", "flush")
 
 # The listener flushes a handler after each record, after each batch, or never if the handler's
-# emit() already flushes. After a failure, the handler receives the whole batch again, so a handler
-# whose flush() is cheap is flushed after each record.
+# emit() already flushes. A handler that is flushed per batch receives the whole batch again after a
+# failure. To avoid those duplicates, a handler whose flush() is cheap is flushed after each record.
 _Flush = Literal["never", "record", "batch"]
 _FLUSHING_EMITS = (
     logging.StreamHandler.emit,
@@ -178,7 +178,10 @@ class Watch:
         self._handlers: object = None
 
     def run(self, listener: Any, record: logging.LogRecord, attempt: Attempt) -> None:
-        """Call `listener.handle(record)`, and store the outcome in `attempt`."""
+        """Call `listener.handle(record)`, and store the outcome in `attempt`.
+
+        Errors are stored instead of raised, except for AsynchronousMethod.
+        """
         attempt.record = record
         thread = threading.get_ident()
         _attempts[thread] = attempt
@@ -221,7 +224,10 @@ class Watch:
 
 
 def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
-    """Return the handlers and, recursively, the targets of buffering handlers."""
+    """Return the handlers and, recursively, the targets of buffering handlers.
+
+    Objects that are not instances of `logging.Handler`, such as loggers, are omitted.
+    """
     found: dict[int, logging.Handler] = {}
     pending = list(handlers)
     while pending:
@@ -243,8 +249,8 @@ def write(handler: Any, record: logging.LogRecord) -> None:
 def flush(attempts: list[Attempt]) -> set[int]:
     """Flush the handlers that buffered the records of a batch.
 
-    Return the id() of each handler that is known to have written its records. Only the last of the
-    attempts may have errors.
+    Return the id() of each handler that is known to have written its records. The caller must end
+    the batch at its first error, so that only the last attempt can have errors.
     """
     handlers = {key: value for attempt in attempts for key, value in attempt.buffered.items()}
     flushed, thread = set(), threading.get_ident()
@@ -397,7 +403,10 @@ def _current() -> Attempt | None:
 def _checked_connection(
     handler: Any, name: str, connect: Callable[..., Any], *args: Any, **kwargs: Any
 ) -> Any:
-    """Return a connection that raises for an error status, which HTTPHandler would ignore."""
+    """Return a connection that raises for an error status, which HTTPHandler would ignore.
+
+    Outside a listener's write, the connection is returned unmodified.
+    """
     connection = connect(*args, **kwargs)
 
     class Response(connection.response_class):  # type: ignore[misc, name-defined]

@@ -20,7 +20,7 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """Records which items of a queue are settled, which means acked, skipped or lost.
+    """Records which sequence numbers are settled, which means acked, skipped, lost or a gap.
 
     A bitmap, the ack window, covers the items from `window_start` on. An earlier item is settled
     unless it is held, which means that the window moved past it while it was unfinished. The state

@@ -1,7 +1,8 @@
 """Read the shared control file without locking, and check which members are alive.
 
-A control file is current if it was built since the last boot for this meta file and its records
-pass their checksums. Only a current control file describes the state of the queue.
+A control file is current if it was built since the last boot for this meta file and epoch, has the
+newest format version, and is not corrupt. Only a current control file describes the state of the
+queue.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class Control(NamedTuple):
 
 
 def read_control(directory: Path, meta: Meta) -> Control | None:
-    """Return a snapshot of the control file, or None if the file is missing or too short."""
+    """Return a snapshot of the control file, or None if the file is missing or too short.
+
+    A file that is corrupt or out of date is returned too, with `current` set to false.
+    """
     path = directory / "control"
     try:
         descriptor = open_file(path)
@@ -145,7 +149,10 @@ def record_is_valid(data: bytes) -> bool:
 
 
 def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Path) -> str:
-    """Return why the control file is not current, or an empty string if it is current."""
+    """Return why the header shows that the file is not current, or "" if it passes every check.
+
+    The tail and consumer records are not checked here.
+    """
     identity = layout.CONTROL.offset("identity_hash")
     if values["magic"] != layout.CONTROL_MAGIC:
         return "its magic number is wrong"
@@ -170,7 +177,7 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
 
 
 def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:
-    """Return which position in `values` is beyond the end of the queue, or "" if none is.
+    """Return a message if the flushed position or oldest segment is past the tail, or else "".
 
     These positions have no checksum, so this is how their corruption is detected. `values` must
     have been read before `tail`.

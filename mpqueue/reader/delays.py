@@ -75,9 +75,10 @@ def _ranges(
 
 
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
-    """Return when the first unsettled item between two positions became ready, or 0 if none.
+    """Return the time from which the first unsettled item in [start, end) is ready, or 0 if none.
 
-    The result is the due time of the item if it has one, and otherwise the time of its put.
+    The result is the due time of the item if it has one, and otherwise the time of its put. It is
+    in the future if the item is still delayed.
     """
     for segment, offset, limit in _ranges(source, control, start, end):
         for frame, at in segment.headers(offset, limit):

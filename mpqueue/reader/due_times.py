@@ -35,7 +35,8 @@ def due_times(
 ) -> Iterator[tuple[Array, Array]]:
     """Yield the due times and put times of the unsettled items that start in [offset, limit).
 
-    Times are Unix time in nanoseconds. The due time of an item without a delay is 0.
+    Each result is a pair of arrays for one chunk of the file. Times are Unix time in nanoseconds.
+    The due time of an item without a delay is 0.
     """
     while offset < limit:
         data = segment.read(offset, segment.CHUNK)

@@ -27,8 +27,9 @@ class Finding(NamedTuple):
     """A problem or observation reported by `verify`.
 
     Attributes:
-        severity: "error" if unsettled data is affected, "warning" if metadata is corrupt but no
-            item is lost, or "note".
+        severity: "error", "warning" or "note". An error means that unsettled items are lost or
+            corrupt, or that the queue is poisoned or inconsistent. A warning is a lesser problem,
+            such as corrupt metadata. A note describes an expected condition, such as a torn write.
         file: The file name, relative to the queue directory.
         offset: The byte offset in the file, or -1 if not applicable.
         seq: The sequence number of the item, or -1 if not applicable.
@@ -184,7 +185,11 @@ def check_version(path: Path, version: int) -> None:
 
 
 def has_queue(directory: str | os.PathLike[str]) -> bool:
-    """Return whether a directory contains a queue, including one that has lost its meta file."""
+    """Return whether a directory appears to contain a queue, without reading any of its files.
+
+    It does if it has a meta file. Without one, it does if it has a segment and is not marked as
+    destroyed.
+    """
     if os.path.lexists(os.path.join(directory, "meta")):
         return True
     try:
@@ -332,7 +337,7 @@ def _key_is_valid(data: bytes, offset: int, meta: Meta) -> bool:
 
 
 def read_cursor(directory: Path, meta: Meta) -> tuple[Cursor | None, list[Finding]]:
-    """Return the newest valid cursor slot, or None, and a finding for each corrupt slot.
+    """Return the newest valid cursor slot, or None, and warnings for corrupt slots or no file.
 
     A slot that contains only zeros was never written and is not corrupt.
     """

@@ -26,7 +26,7 @@ _LEDGER_LOST = (
 
 
 class State(NamedTuple):
-    """The contents of the `forward` file.
+    """The header of the `forward` file. It is followed by the journal, which stores the ledger.
 
     Attributes:
         queue: The UUID of the queue's files. A backup shares it, but a recreated queue does not.
@@ -83,7 +83,10 @@ class State(NamedTuple):
 
 
 def read(directory: str | os.PathLike[str], queue: str) -> State | None:
-    """Return the state of the queue whose files have the UUID `queue`, or None if it has none."""
+    """Return the header of the `forward` file of the queue whose files have the UUID `queue`.
+
+    Return None if the file is missing, empty, unreadable or corrupt, or belongs to another queue.
+    """
     try:
         with open(os.path.join(directory, NAME), "rb") as file:
             state = sector_record.unpack(file.read(sector_record.SIZE), State)

@@ -27,7 +27,7 @@ class Frame(NamedTuple):
 
     The frame occupies `extent` bytes starting at `offset`. Its `kind` is one of:
 
-    - ITEM: a published item.
+    - ITEM: a published item, which may be settled. Only a deep scan verifies every body.
     - GAP: space that a producer claimed but never published.
     - CLAIMED: a frame that a live producer is still writing.
     - CORRUPT: a frame with a valid header whose body fails its checksum.
@@ -58,7 +58,10 @@ class Frame(NamedTuple):
         return layout.position(self.generation, self.offset)
 
     def unsettled(self, acks: Acks) -> int:
-        """Return the number of unsettled items that this frame covers."""
+        """Return the number of unsettled items that this frame covers.
+
+        For a range of several sequence numbers, items below the ack window are not counted.
+        """
         if self.seq < 0:
             return self.span
         if self.span == 1:
@@ -81,7 +84,8 @@ class Frame(NamedTuple):
 class Source(NamedTuple):
     """The queue state that a scan reads.
 
-    `control` is None if the control file is missing, invalid or left over from an earlier boot.
+    `control` is None if the control file is not current: it is missing, invalid, copied or left
+    over from an earlier boot.
     """
 
     directory: Path
@@ -100,7 +104,10 @@ class Source(NamedTuple):
         return max(self.cursor.durable_position if self.cursor is not None else 0, self.recorded)
 
     def torn(self, position: int) -> bool:
-        """Return whether a power cut before a flush can explain bad data at `position`."""
+        """Return whether a power cut before a flush can explain bad data at `position`.
+
+        The result is always false if the control file is current.
+        """
         if self.control is not None:
             return False
         return position >= max(self.durable_position(), self.loss_bounds.position)

@@ -1,9 +1,9 @@
 """Derive lower bounds on the accepted data from a control file that is no longer current.
 
 A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power cut occurred, so every item for which a put allocated
-space must exist. If the file dates from an earlier boot, only the items covered by a completed
-flush must exist.
+copied, or one record is corrupt), no power cut occurred, so every unsettled item for which a put
+allocated space must exist. If the file dates from an earlier boot, only the items covered by a
+completed flush must exist.
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ class LossBounds(NamedTuple):
 
 
 def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
-    """Compute the bounds from the valid records of a control file of the same queue and epoch."""
+    """Compute the bounds from those records of the control file that pass their checksums.
+
+    If the file is missing, has an invalid header or belongs to another queue or epoch, return
+    bounds that require no data.
+    """
     if control is None or not _same_queue_and_epoch(control, meta):
         return LossBounds(0, 0, -1)
     values = layout.CONTROL.unpack(control.raw)

@@ -8,7 +8,8 @@ acks, and a held item is an unsettled item before it. Padding is a filler frame 
 Invariants:
 
 W1  A frame is an item if it is not a gap and its checksums are valid for this queue, generation and
-    offset. A header whose state is READY is not sufficient.
+    offset. Unless the scan is deep, the body of a READY frame is verified only where a power cut
+    may have torn it.
 W2  A frame whose sequence number does not exceed the previous one is stale and is ignored.
 W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a live
     claim, so one corrupt frame does not hide later ones. If padding directly precedes the match,
@@ -48,7 +49,10 @@ from mpqueue.reader.segment_scan import SegmentScan
 
 
 class Scan:
-    """An iterable over the frames of a queue, including placeholders for missing items."""
+    """An iterable over the frames of a queue, including placeholders for missing items.
+
+    Settled frames in the scanned segments are included.
+    """
 
     def __init__(self, source: Source, deep: bool, settled: bool) -> None:
         """List the segments. See `Inspection.scan` for the arguments."""
@@ -95,7 +99,8 @@ class Scan:
     def skip_below(self, seq: int) -> None:
         """Allow the scan to replace the frames below `seq` with SKIPPED placeholders.
 
-        This may also be called during the scan. Missing segments are still reported.
+        The call has no effect if there may be held items and `seq` is below the ack window. It may
+        also be made during the scan. Missing segments are still reported.
         """
         acks = self._source.acks
         if acks.held_items == 0 or seq >= acks.window_start:

@@ -235,7 +235,10 @@ def read_rolls(directory: Path) -> Iterator[Roll]:
 
 
 def refuse_queue_file(path: str) -> None:
-    """Raise FileExistsError if output written to `path` would replace a file of a queue."""
+    """Raise FileExistsError if `path` is in a queue directory and has a name that queues use.
+
+    The file itself need not exist.
+    """
     directory, name = os.path.split(os.path.realpath(path))
     reserved = name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name)
     if reserved and os.path.isfile(os.path.join(directory, "meta")):

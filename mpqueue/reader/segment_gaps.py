@@ -1,4 +1,4 @@
-"""Find the items missing between segments after a reboot, following the rules of recovery.
+"""Find the items missing between segments, as recovery does without a current control file.
 
 Each segment's header has a roll record, which states where the previous segment ended. If the scan
 found fewer items than that, the missing items are classified as torn (never flushed before a power

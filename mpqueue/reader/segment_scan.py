@@ -76,7 +76,10 @@ class SegmentScan:
         self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.
 
     def _unflushed_from(self) -> int:
-        """Return the offset from which bodies may be unflushed and must always be verified."""
+        """Return the offset from which bodies may be unflushed and must always be verified.
+
+        If no body in the segment can be affected by a power cut, return the end offset of the scan.
+        """
         generation, offset = layout.position_parts(self._source.durable_position())
         if not self._recovering or self._segment.generation < generation:
             return self._limit
@@ -246,11 +249,12 @@ class SegmentScan:
         return (offset, until) if end_generation == generation else (0, 0)
 
     def _follow_lengths(self, offset: int, seq: int, limit: int) -> tuple[int, int]:
-        """Step from frame to frame, and return the offset and sequence number of the last one.
+        """Step from frame to frame, and return the offset and sequence number at which to resume.
 
-        The steps end at `limit`, at the sequence number `skip_below`, or at a frame that needs a
-        full check. No checksum is verified. A frame's length is trusted only if it leads to the
-        next sequence number.
+        The result identifies the last frame reached, which is not skipped. The steps end at
+        `limit`, at the sequence number `skip_below`, or at a frame that needs a full check. No
+        checksum is verified. A frame's length is trusted only if it leads to the next sequence
+        number.
         """
         reached = offset, seq
         unpack, ready, pad = _LINK.unpack_from, layout.READY, layout.FLAG_PAD
@@ -306,7 +310,10 @@ class SegmentScan:
         self.last_seq = max(self.last_seq, until - 1)
 
     def lost(self, first: int, until: int, start: int, end: int) -> Frame:
-        """Return a placeholder for `range(first, until)`, stored from offset `start` to `end`."""
+        """Return a placeholder for `range(first, until)`, stored from offset `start` to `end`.
+
+        Its kind is TORN if a power cut can explain the loss, and LOST otherwise.
+        """
         generation = self._segment.generation
         kind = TORN if self._source.torn(layout.position(generation, start)) else LOST
         return Frame(kind, first, until - first, generation, start, end - start, epoch=self.epoch)
@@ -315,7 +322,7 @@ class SegmentScan:
     def _correct_bit_flip(
         covered: bytes, values: tuple[int, ...], seed: int
     ) -> tuple[int, ...] | None:
-        """Correct a single flipped bit in a header. Return None if that is not possible."""
+        """Return a header's fields with one flipped bit corrected, or None if that fails."""
         if not any(covered):
             return None
         if (xxh64(covered, seed) ^ values[6]).bit_count() == 1:
@@ -352,10 +359,11 @@ class SegmentScan:
         return xxh64(body, seed & layout.MASK64) == body_hash
 
     def _resolve_batch(self, batch: list[Frame]) -> list[Frame]:
-        """Return the frames of one atomic put, reclassified so that all or none count as items.
+        """Return the frames of one atomic put, reclassified so that an incomplete put has no items.
 
         The first frame is published last, so it normally determines the state of the batch. After a
         reboot, any frame of an unflushed batch may be missing, so all of them are checked.
+        Corruption in a flushed batch affects only the corrupt frames.
         """
         if not batch:
             return batch

@@ -56,13 +56,13 @@ class SegmentState(NamedTuple):
 
     `state` is one of:
 
-    - "settled": all its items are settled, but the `retain` option keeps the file.
+    - "settled": all its items are settled, but it is retained (`retain`) or not reclaimed yet.
     - "held": the ack window has passed it, but it remains because it has held items.
     - "reserved": it is between the window start and the consumer's read position.
     - "ready": its items are waiting for delivery.
     - "written": producers are appending to it.
     - "prepared": it is preallocated for future puts.
-    - "kept": it is empty and available for reuse.
+    - "kept": it was reclaimed, and its file is kept for reuse.
     - "damaged": it is corrupt and will not be reused.
     """
 
@@ -72,7 +72,11 @@ class SegmentState(NamedTuple):
 
 
 def read_stats(view: Inspection) -> stats.Stats | None:
-    """Return the statistics, or None if the queue was not opened since a reboot or a copy."""
+    """Return the statistics, or None if the control file is not current.
+
+    That is the case if the file is missing or corrupt, or if the queue has not been opened since a
+    reboot or since it was copied.
+    """
     control = view.source.control
     if control is None:
         return None
@@ -147,7 +151,11 @@ def read_floor(view: Inspection) -> int:
 
 
 def free_bytes_by_limit(control: Control, backlog: int, depth: int) -> dict[str, int]:
-    """Return the space that each option leaves, by option name. The disk may leave less."""
+    """Return the free bytes under each limit, by option name, without regard to disk space.
+
+    `capacity` and `max_bytes` are included only if they are set. The number of items that
+    `capacity` allows is converted to bytes with an estimated frame size.
+    """
     values = control.values
     # Estimate the frame size from the backlog. For an empty queue, use the lifetime average, so
     # that the free space does not change abruptly when the queue drains.
@@ -192,7 +200,10 @@ def _free_in_segments(control: Control, average: int) -> int:
 
 
 def read_members(view: Inspection) -> list[stats.Member]:
-    """Return the handles that are open or whose process died, like `Queue.members()`."""
+    """Return the handles that are open or whose process died, like `Queue.members()`.
+
+    The list is empty if the control file is not current.
+    """
     return [
         stats.member(
             (
@@ -223,7 +234,10 @@ def read_members(view: Inspection) -> list[stats.Member]:
 
 
 def read_segments(view: Inspection) -> list[SegmentState]:
-    """Return the live segments, oldest first, followed by those that are kept for reuse."""
+    """Return the live segments, oldest first, followed by those that are kept for reuse.
+
+    The list is empty if the control file is not current.
+    """
     control = view.source.control
     if control is None:
         return []
@@ -291,7 +305,11 @@ def _keys(control: Control, window: int | None) -> dict[str, int]:
 
 
 def _disk_bytes(path: Path) -> int:
-    """Return the total size of the queue's files, including partly preallocated segments."""
+    """Return the total size of the queue's files, including partly preallocated segments.
+
+    The `forward` file, the `dead` and `corrupt` directories and the freed ranges of segments are
+    not counted.
+    """
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:

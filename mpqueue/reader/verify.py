@@ -37,7 +37,8 @@ _PREALLOCATED = (
 class SegmentCount(NamedTuple):
     """The item counts of one segment, as defined by `Counts`.
 
-    `items` includes ready and claimed frames. `size` is the file size in bytes.
+    `items` includes ready and claimed frames. Unlike `Counts.settled`, `settled` also includes the
+    frames below the ack window. `size` is the file size in bytes.
     """
 
     generation: int
@@ -59,10 +60,10 @@ class Report(NamedTuple):
         path: The absolute path of the queue directory.
         uuid: The UUID of the queue.
         trusted: Whether the control file is valid and was built since the last boot.
-        deep: Whether every body was verified.
+        deep: Whether every body in the scanned segments was verified.
         findings: The problems and observations, most severe first.
-        counts: The item counts computed from the frames.
-        segments: The counts for each segment.
+        counts: The item counts computed from the frames. Dead letters are not included.
+        segments: The counts for each scanned segment. Fully settled old segments may be omitted.
         stated: The depth and backlog size recorded in the control file, if it is trusted.
     """
 
@@ -122,7 +123,8 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
 
     Args:
         path: The queue directory.
-        deep: Verify the checksum of every body. If false, check only headers, which is faster.
+        deep: Verify the body of every unsettled item. If false, bodies are verified only where a
+            crash or a power cut may have left them incomplete, which is faster.
 
     Returns:
         A report whose `corrupt` attribute is true if any error was found.
@@ -141,7 +143,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
 
 
 def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
-    """Like `verify`, but check only the headers of the oldest items of a large backlog.
+    """Like `verify` with `deep=False`, but check only the oldest items if the backlog is large.
 
     Missing segment files are still found. Return the report and the number of unsettled items,
     including dead letters, that were not checked. The report counts those items as ready.
@@ -390,7 +392,10 @@ def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[
 
 
 def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
-    """Return the current acks, and whether the queue changed during the scan."""
+    """Return the current acks, and whether the queue changed during the scan.
+
+    If the control file was not current, return the acks of the original snapshot and False.
+    """
     if inspection.source.control is None:
         return inspection.acks, False
     with Inspection(inspection.path) as later:
@@ -428,7 +433,10 @@ def _control_counters(inspection: Inspection) -> dict[str, int]:
 
 
 def _compare(counts: Counts, stated: Mapping[str, int]) -> list[Finding]:
-    """Compare the scan with the control file's counters to detect losses the scan missed."""
+    """Compare the scan with the control file's counters to detect losses the scan missed.
+
+    Return a finding for each difference, or none if the scan has already found lost items.
+    """
     findings: list[Finding] = []
     if counts.lost:
         return findings

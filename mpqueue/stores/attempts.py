@@ -43,7 +43,11 @@ def count_of(queue: stores.StoreQueue[Any], seq: int, entry: Entry) -> int:
 
 
 def writes(queue: stores.StoreQueue[Any], seqs: Iterable[int]) -> list[Op]:
-    """Return the operations that store the attempts of the given items. The lock is held."""
+    """Return the operations that store the attempts of the given items.
+
+    The list is empty for the dead-letter queue, which stores no attempts. The caller holds the
+    lock.
+    """
     ops: list[Op] = []
     for seq in seqs if queue._prefix == ITEMS else ():
         word = queue._counts[seq] | (_UNCONFIRMED if seq in queue._unconfirmed else 0)

@@ -53,8 +53,9 @@ class Store(Protocol):
     def commit(self, ops: Sequence[Op], durable: bool, /) -> None:
         """Apply a sequence of writes atomically.
 
-        Any exception not listed below means that the outcome is unknown. The queue then rejects
-        puts until it is reopened.
+        `Closed`, `QueueRemoved` and the exceptions listed below mean that nothing was written. Any
+        other error means that the outcome is unknown, and the queue then rejects puts until it is
+        reopened. After an interrupt such as KeyboardInterrupt, the queue may repeat the commit.
 
         Args:
             ops: (key, value) pairs. A value of None deletes the key if it exists.

@@ -85,7 +85,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return (queue._sealed or queue._is_shutdown) and queue._depth == len(self._in_flight)
 
     def _wait_for_more(self, deadline: float | None) -> bool:
-        """Wait until an item may be ready. Return False if the deadline passes first."""
+        """Wait until an item may be ready. Return False if the deadline passes first.
+
+        Raise Sealed if the queue is sealed or shut down and no more items will be delivered.
+        """
         queue = self.queue
         with self._lock:
             while True:
@@ -404,6 +407,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def peek(self) -> StoreItem[T] | None:
         """Read the next ready item without reserving it or counting a delivery.
+
+        As in `reserve`, items that have no attempts left may be dead-lettered along the way.
 
         Returns:
             The item, which needs no ack, or None if no item is ready.

@@ -45,7 +45,7 @@ class DedupWindow:
     """The most recent deduplication keys. All methods except `hashes` need the queue's lock."""
 
     def __init__(self, store: Store, window: int | None) -> None:
-        """Load the newest `window` keys from the store. None disables deduplication."""
+        """Load the newest `window` keys and delete the older ones. None disables deduplication."""
         self.window = window
         self._known: dict[bytes, int] = {}  # Sequence numbers by key hash, oldest first.
         self._pending: dict[bytes, Any] = {}  # Uncommitted puts by key hash.
@@ -85,7 +85,10 @@ class DedupWindow:
         return self._known[name], self._pending.get(name)
 
     def remember(self, name: bytes, seq: int, put: object) -> list[Op]:
-        """Index a key hash and return the operations to add to its item's commit."""
+        """Index a key hash and return the operations to add to its item's commit.
+
+        The operations store the hash, and delete the oldest keys if the window overflows.
+        """
         self._known[name] = seq
         self._pending[name] = put
         return [(key_of(KEYS, seq), name), *self._trim()]

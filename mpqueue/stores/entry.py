@@ -108,7 +108,7 @@ def pack_headers(headers: Mapping[str, str] | None) -> bytes:
 
 
 def pack_delay(delay: float | None) -> bytes:
-    """Validate `delay` and return an extension entry with the earliest delivery time."""
+    """Validate `delay` and return an extension entry with the due time, or b"" for no delay."""
     check_delay(delay)
     if not delay:
         return b""

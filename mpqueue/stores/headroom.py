@@ -127,7 +127,7 @@ class Headroom:
                 step *= 2
 
     def _resize(self, size: int) -> bool:
-        """Change the size of the file. Return False if the disk has no space for that."""
+        """Try to change the size of the file. Return False only if the disk lacks the space."""
         if size - self._size > self.free_bytes():
             return False
         try:

@@ -103,8 +103,10 @@ class InFlight(Generic[T]):
     def _expire(self, seq: int, delivery: Delivery) -> None:
         """End a delivery whose lease has expired. The caller holds the lock.
 
-        If several leases expire together, one slow item may have kept the others waiting, so the
-        expiry is not attributed to any of them.
+        If several leases expire together, one slow item may have kept the others waiting, so none
+        of them is dead-lettered for this expiry without first being retried alone. From attempt
+        SEPARATE_FROM on, their retries are also delayed. A lease that expires alone causes no
+        delay.
         """
         while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
             due, other = self._leases[0]
@@ -137,7 +139,7 @@ class InFlight(Generic[T]):
             return self._has(item)
 
     def _return(self, seq: int) -> None:
-        """Make an item in flight ready again. The caller holds the lock."""
+        """End an item's delivery, and make it ready unless it is delayed. The lock must be held."""
         del self._in_flight[seq]
         if seq not in self.queue._delays:
             self._returned.add(seq)
@@ -174,10 +176,10 @@ class InFlight(Generic[T]):
         self.queue._items.notify_all()
 
     def _separate(self, seq: int, count: int) -> None:
-        """Return an item to the queue with a delay. Another item may have caused its failure.
+        """Return an item to the queue after a failure that another item may have caused.
 
-        The delay is the randomized backoff for `count` attempts, so that the items are retried at
-        different times. It is stored only when the consumer closes. The caller holds the lock.
+        Its delay is the result of `attempts.separate_backoff` for `count` attempts. The delay may
+        be 0, and is stored only when the consumer closes. The caller holds the lock.
         """
         if delay := attempts.separate_backoff(self.queue, count):
             self._unstored_due[seq] = time.time_ns() + int(delay * 1e9)
@@ -246,7 +248,10 @@ class InFlight(Generic[T]):
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
 
     def _record_failure(self, seq: int, text: str | None) -> None:
-        """Record a failure reason. Only an item's first and latest failures are kept."""
+        """Record a failure reason in memory, if there is one and `max_attempts` is set.
+
+        Only an item's first and latest failures are kept.
+        """
         if self.queue.max_attempts is not None and text is not None:
             failure = (time.time_ns(), self._stored_reason(text))
             self._failures[seq] = [self._failures.get(seq, [failure])[0], failure]
@@ -265,10 +270,10 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        The failure is attributed to the item, unless `cause_known` is false and the item has no
-        attempts left. In that case, an item that was not alone in flight is later retried alone. If
-        the item has failed repeatedly, items that have not been read yet are delivered before its
-        retry.
+        The item stays in flight, so the caller must return it to the queue. The failure is
+        attributed to the item, except on a last attempt with `cause_known` false. Such an item is
+        later retried alone, unless it was already alone in flight. If the item has failed
+        repeatedly, up to OTHERS_PER_FAILURE unread items are delivered before its retry.
         """
         queue, count = self.queue, self._in_flight[seq].attempts
         if count and (cause_known or not attempts.exhausted(queue, count)):

@@ -7,8 +7,8 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock.
 
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
-I2  The time limit doubles with each attempt, so a slow item that crashes the consumer eventually
-    does so alone.
+I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times, so a slow item that
+    crashes the consumer eventually does so alone.
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
     before they are delivered alongside a suspect, because they are likely to cause another crash.
 """
@@ -75,8 +75,9 @@ class Isolation:
     def admit(self, seq: int, extra: int) -> float | None:
         """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
 
-        It may if it is alone in flight or has waited for LIMIT_S. While it waits or runs, other
-        deliveries are paused until the time `until`.
+        It may if it is alone in flight. Otherwise it may after waiting up to LIMIT_S for the other
+        items, unless it has just failed again, in which case it is delayed. While it waits or runs,
+        other deliveries are paused until the time `until`.
 
         Args:
             seq: The suspect's sequence number.

@@ -44,7 +44,8 @@ class Delivery:
 class StoreItem(Generic[T]):
     """One delivery of an item from a `StoreQueue`. It behaves like `mpqueue.Item`.
 
-    ``with item:`` acks the item when the block succeeds and nacks it when the block raises. It
+    ``with item:`` acks the item when the block succeeds and nacks it when the block raises. During
+    an orderly shutdown, such as Ctrl-C, an interrupted block releases the item instead. The block
     never acks after an attempt to nack, release, requeue or dead-letter it, even a failed one.
     """
 
@@ -67,7 +68,7 @@ class StoreItem(Generic[T]):
         self.seq = seq
         """The sequence number of the item."""
         self.attempts = attempts
-        """The number of deliveries, including this one."""
+        """The number of attempts, including this delivery. A peek does not count as one."""
 
     @property
     def _encrypted(self) -> bool:
@@ -97,7 +98,7 @@ class StoreItem(Generic[T]):
 
     @property
     def enqueued_at(self) -> float:
-        """The time of the put, as Unix time in seconds."""
+        """The Unix time in seconds of the put, or of the last move to or from the dead letters."""
         return self._entry.enqueued_at / 1e9
 
     @property
@@ -125,7 +126,10 @@ class StoreItem(Generic[T]):
 
     @property
     def settled(self) -> bool:
-        """Whether this delivery has ended, for example by an ack, a nack or an expired lease."""
+        """Whether this delivery has ended, for example by an ack, a nack or an expired lease.
+
+        It is always true for an item that `peek` returned.
+        """
         return self._settled or not self._consumer._holds(self)
 
     @property
@@ -158,7 +162,8 @@ class StoreItem(Generic[T]):
         Args:
             delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
                 stored as durably as a put.
-            reason: A description of the failure, kept if the item becomes a dead letter.
+            reason: A description of the failure. With `max_attempts`, the first and latest reasons
+                that this consumer saw are stored if the item becomes a dead letter.
 
         Raises:
             StaleItem: The reservation has ended.

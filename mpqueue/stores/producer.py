@@ -1,7 +1,8 @@
 """The puts of a StoreQueue, and the commits that they share.
 
 Puts are committed in sequence order, so no item appears below the consumer's read position. The
-first thread to take the commit lock writes the puts of all waiting threads.
+first thread to take the commit lock writes the puts of all waiting threads in one commit, except
+under the "sync" policy, which commits each put separately.
 """
 
 from __future__ import annotations
@@ -117,7 +118,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         See `mpqueue.Queue.put` for the arguments.
 
         Returns:
-            The sequence number, or None if ``on_full="drop"`` discarded the item.
+            The sequence number, or None if ``on_full="drop"`` discarded the item. A duplicate is
+            not put, and gets the sequence number of the original item.
 
         Raises:
             Full: The queue stayed at its `capacity` until the timeout expired.
@@ -169,7 +171,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             delay: Seconds before the item can be delivered.
 
         Returns:
-            The sequence number, or None if ``on_full="drop"`` discarded the item.
+            The sequence number, or None if ``on_full="drop"`` discarded the item. A duplicate is
+            not put, and gets the sequence number of the original item.
 
         Raises:
             Full: The queue is at its `capacity`.
@@ -210,7 +213,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             Full: The queue had no space for the items until the timeout expired.
             TooLarge: An item exceeds `max_item`, or an atomic batch can never fit.
             Sealed: The queue is sealed or shut down.
-            NoSpace: The store is full. Nothing was put.
+            NoSpace: The store is full. If `atomic` is true, nothing was put.
             FlushFailed: The commit failed, and its outcome is unknown.
             Poisoned: An earlier commit failed. Close and reopen the queue.
         """
@@ -271,7 +274,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         self._dedup.hashes([checked(key)], self.path)
 
     def _is_processing(self, seq: int) -> bool:
-        """Return whether the caller is processing the item `seq`."""
+        """Return whether the item `seq` is in flight and the calling thread was the last to use it.
+
+        The result is false inside an event loop, where another task may have used the item.
+        """
         consumer = self._own_consumer()
         delivery = consumer and consumer._in_flight.get(seq)
         return bool(delivery and delivery.thread == threading.get_ident() and not running_loop())
@@ -496,5 +502,5 @@ def deadline_after(timeout: float | None) -> float | None:
 
 
 def time_left(deadline: float | None) -> float | None:
-    """Return the seconds until a deadline, or None without a deadline."""
+    """Return the seconds until a deadline, negative if it has passed, or None without one."""
     return None if deadline is None else deadline - time.monotonic()

@@ -58,8 +58,8 @@ _OPEN: WeakValueDictionary[int, StoreQueue[Any]] = WeakValueDictionary()  # Keye
 class StoreQueue(ProducerMixin[T], Generic[T]):
     """A queue with the API of `mpqueue.Queue`, kept in a `Store` and used by one process.
 
-    The options have the same meaning as for `mpqueue.Queue`, but they are not stored, so pass them
-    each time. ``len(q)`` is the number of unacked items.
+    The options have the same meaning as for `mpqueue.Queue`, but only the codec's name is stored,
+    so pass the others each time. ``len(q)`` is the number of unacked items.
 
     Args:
         store: An empty store, or one that holds a queue that is not open.
@@ -234,7 +234,10 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             return consumer
 
     def _own_consumer(self) -> StoreConsumer[T] | None:
-        """Return the open consumer. The reference is weak, so dropping it releases the role."""
+        """Return the open consumer, or None.
+
+        The queue refers to it weakly, so the application releases the role by dropping it.
+        """
         consumer = self._consumer_ref()
         return None if consumer is None or consumer.closed else consumer
 
@@ -288,8 +291,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """Take a snapshot of the queue's statistics.
 
         Returns:
-            The statistics. Counters start at zero when the queue is opened, and fields that apply
-            only to `mpqueue.Queue` are zero.
+            The statistics. Counters start at zero when the queue is opened, and byte counts and
+            fields that apply only to `mpqueue.Queue` are always zero.
 
         Raises:
             Closed: The store is closed.
@@ -378,7 +381,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def checkpoint(self) -> None:
         """Make all earlier puts and acks durable, then delete expired dead letters.
 
-        A dead letter expires after `dead_retain` seconds. A failed deletion is only logged.
+        A dead letter expires after `dead_retain` seconds, unless it is parked. A failed deletion is
+        only logged.
 
         Raises:
             NoSpace: The store is full.
@@ -450,7 +454,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def close(self) -> None:
         """Flush and close the queue, but not its store. This method is idempotent.
 
-        Blocked calls raise `Closed`. Items in flight are redelivered after the queue is reopened.
+        A poisoned queue is not flushed. Blocked calls raise `Closed`. Items in flight are
+        redelivered after the queue is reopened.
         """
         self._guard.check(self._state_lock, self._committing)
         with self._state_lock:

@@ -2,11 +2,12 @@
 
 The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). The caller holds the
 queue's state lock. Items are delivered in sequence order, except for repeated failures, which are
-items that have failed at least twice:
+items that have failed at least twice in a queue whose last backoff delay is not 0:
 
 I1  After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
     failure. This also holds if the consumer is restarted in between.
-I2  All unread items go before an item that has repeatedly crashed the consumer.
+I2  Without `max_attempts`, all unread items go before an item that has repeatedly been in flight
+    when the consumer crashed.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due, and items that crashed the consumer in the order of their attempts.
 """
@@ -105,7 +106,8 @@ class ReadyItems:
         """Like `pop`, for one pass over the queue, as made by drain().
 
         `seqs` is the range of sequence numbers that the pass has not visited yet. Items that have
-        failed repeatedly are delivered at the end of the pass.
+        failed repeatedly are delivered at the end of the pass, except for retries that became due
+        during it.
         """
         if seqs.start == 0:
             self._pass_end = self._next_retry_rank

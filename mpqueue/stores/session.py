@@ -196,7 +196,10 @@ def _release(lock_path: str, session: _Session) -> None:
 def _lock_file(
     path: str, wait: float, model: os.stat_result | None = None
 ) -> descriptors.Descriptor:
-    """Lock the file at `path` exclusively until the returned descriptor is closed."""
+    """Lock the file at `path` exclusively until the returned descriptor is closed.
+
+    Raise QueueInUse if the file is still locked after `wait` seconds.
+    """
     fd = descriptors.open_or_create(path, os.O_RDWR, model, 0o600)
     descriptor = descriptors.Descriptor(fd, path)
     deadline = time.monotonic() + wait

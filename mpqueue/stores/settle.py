@@ -44,10 +44,10 @@ class SettleMixin(InFlight[T], Generic[T]):
 
         Args:
             items: Items in flight.
-            durable: Whether to wait until the acks are on disk.
+            durable: Return only after the acks are on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: Some of the items are no longer in flight. The others were acked.
+            StaleItem: Some items are neither in flight nor already acked. The others were acked.
         """
         items = [_checked(item) for item in items]
         with self._lock:
@@ -64,6 +64,8 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def ack_up_to(self, seq: int) -> int:
         """Ack all items in flight whose sequence number is below `seq`.
+
+        Items that a running `reserve_many` call has not returned yet are not acked.
 
         Args:
             seq: The first sequence number that is not acked.
@@ -143,7 +145,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             item: An item in flight.
             delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
                 stored as durably as a put.
-            reason: A description of the failure, kept if the item becomes a dead letter.
+            reason: A description of the failure. With `max_attempts`, the first and latest reasons
+                that this consumer saw are stored if the item becomes a dead letter.
 
         Raises:
             StaleItem: The reservation has ended.
@@ -199,7 +202,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         self._nack(item, delay, None, counted=False)
 
     def rewind(self) -> tuple[int, int]:
-        """Make all items in flight ready again.
+        """Make the items in flight ready again, except those that are being settled.
+
+        Their deliveries count as attempts, but no backoff delay applies.
 
         Returns:
             The number of items and the total size of their bodies in bytes.

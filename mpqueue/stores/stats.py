@@ -1,7 +1,8 @@
 """Build the `Stats` of a StoreQueue.
 
-Counters are not stored, so they start at zero each time the queue is opened. Fields that apply only
-to `mpqueue.Queue`, such as the segment and member counts, are zero.
+Counters are not stored, so they start at zero each time the queue is opened. Byte counts are always
+zero, and so are the fields that apply only to `mpqueue.Queue`, such as the segment and member
+counts.
 """
 
 from __future__ import annotations

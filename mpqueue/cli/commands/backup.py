@@ -25,7 +25,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Create the backup atomically. Return exit code 5 if some of its items are unreadable."""
+    """Create the backup atomically, and then read it back.
+
+    Return exit code 5 if any of its items or dead letters is unreadable. The backup is kept.
+    """
     try:
         with progress_bar.shown():
             backup = mpqueue.backup(args.path, args.destination)

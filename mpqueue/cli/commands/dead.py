@@ -60,7 +60,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the action. Exit with 1 for no match, 5 for corruption or 8 if decryption fails."""
+    """Run the action, and return the exit code.
+
+    The code is 5 if corrupt dead letters were found, or else 8 if `list` or `show` could not
+    decrypt one. Otherwise it is 1 if nothing matched or, without -n, a requested SEQ was not found.
+    """
     default_path = os.environ.get("MPQUEUE_PATH")
     if default_path and args.path != default_path and args.path.isdecimal():
         args.path, args.seqs = default_path, [int(args.path), *args.seqs]
@@ -72,7 +76,8 @@ def run(args: argparse.Namespace) -> int:
 class _Selection:
     """A predicate that tests whether a dead letter matches the SEQ and --reason arguments.
 
-    The predicate also records which of the requested sequence numbers it has not seen.
+    The predicate also records which of the requested sequence numbers it has not seen. It does not
+    do so with -n, which can end the search early.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -151,14 +156,14 @@ def _print_all(letter: DeadLetter) -> None:
 
 
 def _open(args: argparse.Namespace) -> mpqueue.Queue[bytes]:
-    """Open the queue. An encrypted one needs its key only if --reason is given."""
+    """Open the queue. An encrypted one needs a key file only if --reason is given."""
     if args.key_file is None and args.reason is None:
         return queues.open_raw(args.path)
     return key_file.open_queue(args.path, args.key_file)
 
 
 def _remove_selected(args: argparse.Namespace) -> int:
-    """Retry or drop the selected dead letters, and report how many there were."""
+    """Retry or drop the selected dead letters, print their number, and return the exit code."""
     by_age = args.older is not None or args.keep is not None
     by_choice = args.seqs or args.reason is not None or args.all or args.count
     if not (by_age or by_choice):

@@ -30,7 +30,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Delete the queue without prompting. A queue that is not empty requires --yes."""
+    """Delete the queue without prompting. A queue with items or dead letters requires --yes."""
     if not args.yes:
         contents = []
         if depth := _depth(args.path):

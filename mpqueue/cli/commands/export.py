@@ -1,4 +1,7 @@
-"""`mpqueue export`: write all unacked items to stdout without modifying the queue."""
+"""`mpqueue export`: write the unacked items to stdout without modifying the queue.
+
+--settled adds the acked items that are still on disk. Dead letters are not included.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ def _has_dead_letters(path: Path) -> bool:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Write every readable item. Exit with 5 if any is corrupt, or 8 if any cannot be decrypted."""
+    """Write the selected items, leaving out those that are corrupt or cannot be decrypted.
+
+    Return exit code 5 if any item is corrupt, or else 8 if any cannot be decrypted.
+    """
     write = sys.stdout.buffer.write
     code = exit_codes.OK
     with progress_bar.shown(progress_bar.stdout_is_hidden()), inspect(args.path) as view:

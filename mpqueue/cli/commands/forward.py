@@ -149,7 +149,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         forwarder.run(once=once, heartbeat=alive, interval=notifier.interval)
         failed = False
     except exit_codes.Terminated:
-        if once:  # With --once, status 0 must mean that every item was sent.
+        if once:  # With --once, status 0 must mean that every ready item was sent.
             raise
         failed, stopped = False, True
     finally:

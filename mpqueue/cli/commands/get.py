@@ -84,7 +84,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Get items until the count is reached, the timeout expires, or a sealed queue is drained."""
+    """Get items until the count is reached, the timeout expires, or a sealed queue is drained.
+
+    By default, an undecodable item also stops the command. So does an item that contains the
+    format's separator, unless only one item was requested.
+    """
     if args.key_file is not None and args.format in ("jsonl", "u32") and not args.allow_plaintext:
         raise exit_codes.UsageError(
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "
@@ -134,8 +138,8 @@ class _ItemWriter:
         self._reader = stdout_pipe.Reader()
         self._reader.announce(form)
         self._policy = policy
-        # Undecodable items that --undecodable keep holds in flight until exit, so that this process
-        # does not receive them again.
+        # Undecodable items that stay in flight until exit, so that this process does not receive
+        # them again. They come from --undecodable keep, or could not be dead-lettered.
         self._kept: list[mpqueue.Item] = []
         self.done = 0
         self.corrupt = False
@@ -144,7 +148,9 @@ class _ItemWriter:
     def write(self, items: list[mpqueue.Item]) -> bool:
         """Write and ack the items. Return False if an undecodable item must stop the command.
 
-        If writing stops early, the remaining items return to the queue without counting an attempt.
+        Raise UsageError at an item that contains the format's separator, unless only one item was
+        requested. If writing stops early, the remaining items return to the queue without counting
+        an attempt.
         """
         # Extend the leases, so that they do not expire while stdout is being read slowly.
         for item in items if self._leased else ():
@@ -166,7 +172,10 @@ class _ItemWriter:
         return error is None
 
     def _write_and_ack(self, items: list[mpqueue.Item]) -> Exception | None:
-        """Write and ack items up to the first that cannot be written, and return its error."""
+        """Write and ack the items that precede the first one that must stop the command.
+
+        Return the error of that item, or None if there is no such item.
+        """
         written: list[mpqueue.Item] = []
         try:
             error = self._write_items(items, written)
@@ -236,7 +245,7 @@ class _ItemWriter:
         return None
 
     def end(self, if_empty: int) -> int:
-        """Release the items held by --undecodable keep, and return the exit code.
+        """Release the undecodable items that were kept in flight, and return the exit code.
 
         `if_empty` is the exit code to use if no item was written and no error occurred.
         """
@@ -259,7 +268,10 @@ def _release(items: list[mpqueue.Item]) -> None:
 def _wait_for_items(
     consumer: mpqueue.Consumer, wanted: int, timeout: float | None
 ) -> list[mpqueue.Item]:
-    """Wait for items, checking periodically whether the reader has closed stdout."""
+    """Reserve up to `wanted` items, or return an empty list after `timeout` seconds.
+
+    Raise BrokenPipeError if the reader closes stdout during the wait.
+    """
     end = None if timeout is None else time.monotonic() + timeout
     while True:
         left = PIPE_CHECK_S if end is None else min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))

@@ -119,9 +119,9 @@ def _max_item(path: str) -> int:
 
 
 def _identity(id: bytes, enqueued_at: float, location: bytes = b"") -> bytes:
-    """Return the deduplication key that identifies an exported item.
+    """Return a deduplication key made of an exported item's ID, location and enqueue time.
 
-    The time of the put distinguishes items that share an ID because their queue was rolled back.
+    The enqueue time distinguishes items that share an ID because their queue was rolled back.
     """
     if enqueued_at:
         return b"%b@%b/%.3f" % (id, location, enqueued_at)
@@ -131,9 +131,10 @@ def _identity(id: bytes, enqueued_at: float, location: bytes = b"") -> bytes:
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
-    An item counts as already imported if an earlier item had the same ID and was exported from the
-    same queue and position (see `framing.location_of`). The deduplication key alone does not
-    identify an item, because unrelated items may share a key.
+    An exported item counts as already imported if an earlier item had the same ID, enqueue time and
+    location (see `framing.location_of`). Its own deduplication key does not identify it, because
+    unrelated items may share a key. Only an item without an ID is identified by that key. Repeats
+    are detected only within the queue's `key_window`.
     """
 
     def __init__(
@@ -148,7 +149,7 @@ class _Importer:
         self._codec = queue.options.codec
         self._window = queue.options.key_window
         self._allow_plaintext = allow_plaintext
-        # The IDs of the stored items that have a deduplication key, loaded on first use.
+        # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
         self._ticket: int | None = None
         self._to_skip = skip
@@ -238,7 +239,7 @@ class _Importer:
         return entry._replace(body=bytes(encode(entry.body)), metadata=metadata)
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
-        """Put the item unless it is a duplicate, and return the deduplication key used."""
+        """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
         if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
@@ -315,8 +316,8 @@ class _Importer:
     def _claim(self, entry: framing.Entry, key: bytes | None) -> bool:
         """Put the item without flushing it. Return False if it was dropped as a duplicate.
 
-        If the queue is full, flush the earlier items, and wait for space as long as a consumer
-        makes progress.
+        If the queue is full or its header lock times out, flush the earlier items and try again
+        until `Stall` finds that the consumer makes no progress. A full disk is not waited for.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
         stall = Stall(self._queue, self._stall_timeout)
@@ -356,7 +357,8 @@ class _Importer:
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.
 
-        The check runs after each item, so that the warning appears even if the import is killed.
+        Also warn if the item originated in this queue, which may still contain it. The check runs
+        during the import, so that the warning appears even if the import is killed.
         """
         if self._window is None:
             self._warn("the queue has no key_window" + _REPEATED)

@@ -29,7 +29,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Create the queue. An existing queue keeps its stored options."""
+    """Create the queue. An existing queue keeps its stored options.
+
+    OptionsMismatch is raised if an existing queue has a different codec, weaker durability or a
+    smaller key_window than requested.
+    """
     given = {name: value for name in arguments.OPTIONS if (value := vars(args)[name]) is not None}
     options = arguments.environment_options() | given
     with key_file.create(args.path, args.key_file, options) as queue:

@@ -65,7 +65,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Write records until the queue is sealed and drained, or is empty with --until-empty."""
+    """Write records until the queue is sealed and drained, and return the exit code.
+
+    With --until-empty, stop as soon as no item is ready, even if delayed items remain.
+    """
     if args.backups is not None and args.max_bytes is None:
         raise exit_codes.UsageError("--backups requires --max-bytes, which enables rotation")
     if args.max_bytes == 0:
@@ -124,7 +127,8 @@ def run(args: argparse.Namespace) -> int:
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
     """Open the queue so that bytes, JSON and encrypted items are read as plaintext bytes.
 
-    A queue with any other codec is opened with that codec, because its bodies are not text.
+    An unencrypted queue with any other codec is opened with that codec, because its bodies are not
+    text.
     """
     codec = key_file.stored_codec(path)
     if keys is not None or codec in ("bytes", "json") or key_file.is_encrypted(codec):
@@ -156,10 +160,14 @@ def _write(
     file: RotatingFile,
     line: Callable[[mpqueue.Item], bytes],
 ) -> bool:
-    """Append the items that the file does not contain yet, in order, and ack the batch.
+    """Append the items that the file does not contain yet, in order, and ack them.
 
-    An undecodable item is dead-lettered if possible, and the result is then False. After an error,
-    the items return to the queue without counting an attempt.
+    Items that the file already contains are only acked. Items that `sequencer` moves or postpones
+    are written when they are delivered again. After an error, the items return to the queue without
+    counting an attempt.
+
+    Return False if an item could not be decoded. Such an item is dead-lettered, or stays queued if
+    there is no space for that.
     """
     try:
         items = sequencer.in_order(reserved)

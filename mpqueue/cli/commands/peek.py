@@ -30,7 +30,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the items. Exit with 1 if there are none, or 8 if one cannot be decrypted."""
+    """Print up to -n unacked items, omitting corrupt ones.
+
+    Return exit code 1 if no item was found, or 8 if one cannot be decrypted.
+    """
     shown = 0
     code = exit_codes.OK
     with inspect(args.path) as view:

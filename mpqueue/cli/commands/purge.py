@@ -1,4 +1,4 @@
-"""`mpqueue purge`: discard all items of a queue, but keep the queue."""
+"""`mpqueue purge`: discard a queue's items, but keep its dead letters and deduplication keys."""
 
 from __future__ import annotations
 

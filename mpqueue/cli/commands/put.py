@@ -84,7 +84,10 @@ class _BatchWriter:
         self.dropped = 0
 
     def put(self, entries: list[framing.Entry]) -> None:
-        """Put the entries in order, batching those that have no headers or delay of their own."""
+        """Put the entries in order, batching those that have no headers or delay of their own.
+
+        With --header, every entry is put on its own.
+        """
         plain: list[framing.Entry] = []
         for entry in entries:
             framing.check_codec(entry.codec, self._codec)

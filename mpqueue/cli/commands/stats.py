@@ -48,7 +48,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the statistics or write the HTML report."""
+    """Print the statistics or write the HTML report.
+
+    For printing, the queue is opened, which recovers it if necessary. Without write access, and for
+    the HTML report, its files are only read.
+    """
     if args.html is not None:
         from mpqueue.cli.monitor import history, html
 

@@ -34,7 +34,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Show an interactive display on a terminal, or print one report per interval."""
+    """Show an interactive display on a terminal, or print one report per interval.
+
+    --json and --once always print reports. With --once, the exit code is 1 if none of the queues
+    could be read.
+    """
     paths = list({metrics.label(path): path for path in args.paths}.values())
     if not (args.once or args.json) and output.supports_ansi(sys.stdout):
         terminal.show(paths, args.interval)

@@ -27,7 +27,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the findings. Return exit code 5 if unacked items are corrupt or missing."""
+    """Print the findings. Return exit code 5 if any is an error, such as a corrupt unacked item."""
     with progress_bar.shown():
         report = verify(args.path, deep=args.deep)
     code = exit_codes.CORRUPT if report.corrupt else exit_codes.OK

@@ -82,7 +82,11 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the pool until it stops. Exit with 9 if any item was dead-lettered."""
+    """Run the pool until it stops, and return `Summary.exit_code`.
+
+    The code is 9 if an item was dead-lettered, unless a signal, an unclean worker exit, corruption
+    or an undecodable item determines it.
+    """
     sys.path.insert(0, os.getcwd())
     # If stdout was closed at startup, redirect it to /dev/null so that print() does not fail.
     if sys.__stdout__ is None:

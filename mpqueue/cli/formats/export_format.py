@@ -3,6 +3,8 @@
 The default is JSON Lines. With `--frame full`, each item consists of a u32 frame length, a u32
 extension length, the extension (the item's encoded metadata) and the body. docs/reference/format.md
 describes extensions.
+
+Both commands also accept `--frame u32`, which carries only the bodies.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ def _full_frame(uuid: str, codec: str, record: Record, body: bytes) -> bytes:
 
 
 def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Entry]]:
-    """Like `framing.read_batches`, but also parse each item's metadata."""
+    """Like `framing.read_batches`, but also parse the metadata if `form` is not "u32"."""
     if form == "u32":
         return framing.read_batches(descriptor, form, max_size)
     if form == "full":

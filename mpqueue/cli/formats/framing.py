@@ -67,7 +67,10 @@ class Entry(NamedTuple):
     """The text of the item ID that is packed in `metadata.origin`."""
 
     def delay(self, minimum: float | None = None) -> float | None:
-        """Return the seconds until the item is due, but at least `minimum`. None means no delay."""
+        """Return the seconds until the item is due, but at least `minimum`.
+
+        If the item has no due time or is already due, return `minimum`. None means no delay.
+        """
         left = 0.0 if self.due_at is None else self.due_at - time.time()
         return max(left, minimum or 0.0) if left > 0 else minimum
 
@@ -114,9 +117,11 @@ def read_batches(
     Args:
         descriptor: The file descriptor to read.
         form: "lines", "null", "jsonl" or "u32".
-        max_size: The largest allowed item in bytes, which bounds memory use.
+        max_size: The queue's item size limit in bytes. It is used to bound memory use, so a larger
+            item is not always rejected here.
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
-        deduplicating: Whether the queue uses deduplication keys, so that none may be discarded.
+        deduplicating: Whether the queue has a key_window. If so, and `key_from` is None, a JSON
+            line with a deduplication key is rejected, because the key would be discarded.
 
     Raises:
         UsageError: The input is malformed.
@@ -169,7 +174,8 @@ def parse_batches(
 ) -> Iterator[list[Entry]]:
     """Apply `parse` to each line or frame, and yield the resulting entries in batches.
 
-    InvalidEntry is converted to a UsageError that gives the number of the line or frame.
+    A result of None is skipped. If `parse` raises InvalidEntry, the entries before it are yielded,
+    and then a UsageError gives the number of the line or frame.
     """
     number = 0
     for batch in batches:
@@ -216,7 +222,7 @@ def _read_split(
 
 
 def read_whole(descriptor: int, max_size: int) -> bytes:
-    """Read to the end of the input, or until more than `max_size` bytes have been read."""
+    """Return the whole input, or only its first `max_size` + 1 bytes if it is too large."""
     body = bytearray()
     for chunk in stdin_pipe.chunks(descriptor, "file"):
         body += chunk
@@ -323,8 +329,12 @@ def options_for(
 ) -> tuple[dict[str, Any], Iterator[list[Entry]]]:
     """Return the options for a new queue, and an iterator that still yields every entry.
 
-    This waits for the first entry, whose codec becomes the codec of the new queue. The codec name
-    need not be trusted, because an unsafe codec is used only if the user explicitly requests it.
+    This waits for the first entry. If that entry names a codec, the options specify that codec
+    without "+aes", and otherwise they are empty. Raise UsageError if the entry comes from an
+    encrypted queue and `allow_plaintext` is false.
+
+    The codec name need not be trusted, because an unsafe codec is used only if the user explicitly
+    requests it.
     """
     first = next(filter(None, batches), [])
     options = {}
@@ -337,8 +347,10 @@ def options_for(
 def decodable(batches: Iterator[list[Entry]], codec: str, skip: int = 0) -> Iterator[list[Entry]]:
     """Yield the batches, and raise UsageError at the first body that `codec` cannot decode.
 
-    The first `skip` entries are not checked, and neither are copies from a queue with the same
-    codec. Nothing is checked if the codec is unsafe, unknown or not installed.
+    The entries before that body are yielded first. These entries are not checked: the first `skip`,
+    those whose `body_codec` matches `codec`, and those with a `codec` of their own, which the
+    caller passes to `check_codec`. Nothing is checked if `codec` is "bytes", unsafe, unknown or not
+    installed.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec)
     if decode is None:
@@ -365,6 +377,8 @@ def check_codec(source: str | None, target: str, allow_plaintext: bool = False) 
 
     Raises UsageError if the codecs differ in more than encryption, or if an item from an encrypted
     queue would be stored unencrypted and `allow_plaintext` is false.
+
+    A `source` of None means that the codec is unknown, and is always accepted.
     """
     if source is None or source == target:
         return

@@ -42,10 +42,11 @@ class ForeignItem(NamedTuple):
 
 
 def read(path: str, table: str | None) -> Iterator[ForeignItem]:
-    """Return the pending and in-flight items at `path` in delivery order.
+    """Return an iterator over the pending and in-flight items at `path`, in delivery order.
 
-    `table` selects a queue in a database, and may be None if only one table has items.
-    Raises UsageError if the format is not recognized.
+    A queuelib database is always read oldest first, even if it was used as a LIFO queue. `table`
+    selects a queue in a database, and may be None if at most one table has items. Raises UsageError
+    if the format is not recognized, in some cases only during the iteration.
     """
     found = Path(path)
     if (found / "info").is_file():

@@ -27,7 +27,7 @@ class Sample(NamedTuple):
 
 
 def read(file: str, uuid: str) -> list[Sample]:
-    """Return the samples stored in `file`, or an empty list if it is not this queue's report."""
+    """Return the samples stored in `file`, or [] if it is unreadable or not this queue's report."""
     with contextlib.suppress(OSError), open(file, "rb") as old:
         match = re.search(rb'data-past="%b ([0-9 -]*)"' % uuid.encode(), old.read(_PAGE_MAX))
         if match is not None:

@@ -201,7 +201,7 @@ def _segments(now: sampling.Snapshot) -> Iterator[str]:
 
 
 def _losses(path: Path) -> Iterator[str]:
-    """List the files in corrupt/, newest first. Each file name starts with a timestamp."""
+    """List the quarantined segment data in corrupt/, newest first. Other files are ignored."""
     try:
         files = sorted(os.scandir(path / "corrupt"), key=lambda file: file.name, reverse=True)
         found = [(_SAVED.fullmatch(file.name), file.stat().st_size) for file in files]

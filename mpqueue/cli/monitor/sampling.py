@@ -65,7 +65,10 @@ class Change(NamedTuple):
     rates: Mapping[str, float]
     """The increase per second of each counter in RATES, and of "flushes"."""
     flushes: mpqueue.Histogram | None
-    """The flushes in this interval if there were any, otherwise all recorded flushes."""
+    """The durations of the flushes in this interval, or of all flushes if the interval had none.
+
+    The value is None if the snapshot has no statistics.
+    """
     recent: bool
     """Whether `flushes` covers only this interval."""
     puts: Mapping[int, float]
@@ -113,7 +116,11 @@ def count_dead_letters(path: str) -> int | None:
 
 
 def change(before: Snapshot, now: Snapshot) -> Change:
-    """Compute the rates between two snapshots. A counter that was reset has a rate of 0."""
+    """Compute the rates between two snapshots.
+
+    A counter that has decreased has a rate of 0. `Change.rates` is empty if `now` has no
+    statistics, and has only zeros if `before` has none.
+    """
     if now.stats is None:
         return Change(now, {}, None, False, {})
     seconds = max(now.at - before.at, 1e-9)

@@ -137,7 +137,7 @@ def _segment_map(now: sampling.Snapshot) -> Text:
 
 
 def _members(change: sampling.Change) -> Table:
-    """List the consumer first, then live producers by descending rate, then dead processes."""
+    """List live members before dead ones, with the consumer first and then by falling put rate."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("pid", "command", "role", "state"):
         table.add_column(name, overflow="crop", no_wrap=name == "pid")
@@ -171,7 +171,10 @@ def _rate(value: float) -> str:
 
 
 def _sanitize(text: str) -> str:
-    """Keep only printable ASCII, because paths and process names can contain escape sequences."""
+    """Replace each character that is not printable ASCII with "?".
+
+    Paths and process names can contain terminal escape sequences.
+    """
     return "".join(c if c.isascii() and c.isprintable() else "?" for c in text)
 
 

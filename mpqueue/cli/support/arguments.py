@@ -78,7 +78,10 @@ seq = int_range(0, SEQ_MAX)
 
 
 def durability(text: str) -> tuple[str, float | None]:
-    """Parse a durability policy into its name and, for "interval:50ms", the interval in seconds."""
+    """Parse a durability policy into its name and its interval in seconds.
+
+    The interval is None unless the text gives one, as in "interval:50ms".
+    """
     name, _, interval = text.partition(":")
     if name not in ("sync", "group", "interval", "none") or (interval and name != "interval"):
         raise argparse.ArgumentTypeError(

@@ -1,7 +1,7 @@
 """Support for --key-file.
 
-The command line handles only the encryption layer of a codec. For example, it reads and writes the
-items of a "json+aes" queue as serialized JSON.
+The functions in this module apply only the encryption layer of a codec. For example, they read and
+write the items of a "json+aes" queue as serialized JSON.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ def _parent_queue(path: str) -> str | None:
 
 
 def open_queue(path: str, key_file: str | None) -> mpqueue.Queue[bytes]:
-    """Open an existing queue whose items are read and written as plaintext bytes."""
+    """Open an existing queue whose items are read and written as plaintext bytes.
+
+    Raises KeyMismatch as `check` does, and UsageError for an encrypted dead-letter queue.
+    """
     name = stored_codec(path)
     check(path, name, key_file)
     if key_file is None:
@@ -141,7 +144,8 @@ class Decryptor(NamedTuple):
 def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
     """Return a Decryptor for the queue that `view` inspects, or None if `key_file` is None.
 
-    Raises KeyMismatch if the encryption keys do not match the queue or the queue is not encrypted.
+    Without a key file, an encrypted queue causes only a notice on stderr. With one, KeyMismatch is
+    raised if its keys do not match the queue or the queue is not encrypted.
     """
     meta, path = view.meta, os.fspath(view.path)
     name = meta.options["codec"]
@@ -201,8 +205,8 @@ def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> 
 def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
     """Return the record with its body, deduplication key and failure reasons decrypted.
 
-    The record is unchanged if `decryptor` is None. Raises CodecError if the body cannot be
-    decrypted.
+    The record is unchanged if `decryptor` is None. A deduplication key that cannot be decrypted is
+    omitted. Raises CodecError if the body cannot be decrypted.
     """
     if decryptor is None:
         return record

@@ -79,7 +79,11 @@ def stdout_is_file() -> bool:
 
 
 def replace_file(path: str, text: str) -> None:
-    """Replace a file atomically, so that readers never see partial contents."""
+    """Create or replace a file atomically, so that readers never see partial contents.
+
+    The file is not flushed to disk. A symbolic link, a special file or a queue's own file is
+    refused.
+    """
     # Import these modules lazily to keep startup fast, because few subcommands write files.
     import tempfile
 

@@ -35,7 +35,10 @@ def announce(descriptor: int, form: str) -> None:
 
 
 def check(descriptor: int, form: str) -> None:
-    """Raise UsageError if `get` writes to the pipe in a format that cannot be read as `form`."""
+    """Raise UsageError if `get` writes to the pipe in a format that cannot be read as `form`.
+
+    The formats must be equal, except that "jsonl" can also be read as "lines".
+    """
     if not _announced(descriptor, 0, len(_FORMATS)):
         return
     for index, written in enumerate(_FORMATS):

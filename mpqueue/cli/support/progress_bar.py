@@ -40,9 +40,10 @@ def shown(enabled: bool = True) -> Iterator[None]:
 
 
 def stdout_is_hidden() -> bool:
-    """Return whether output to stdout cannot appear on the terminal.
+    """Return whether stdout is neither a terminal, a pipe nor a socket.
 
-    That is assumed unless stdout is a terminal, or a pipe or socket whose reader may print to one.
+    Only then can its output not disturb a progress bar, because the reader of a pipe or a socket
+    may print to the terminal.
     """
     return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
 

@@ -22,7 +22,11 @@ def open_raw(path: str) -> mpqueue.Queue:
 
 
 def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Queue[Any]:
-    """Create or open a queue. Report ignored options, and raise UsageError for invalid ones."""
+    """Create or open a queue. Report ignored options, and raise UsageError for invalid ones.
+
+    An existing queue whose codec, durability or key_window is incompatible with `options` raises
+    OptionsMismatch.
+    """
     with (
         exit_codes.as_usage_error(TypeError, ValueError),
         warnings.catch_warnings(action="always", category=RuntimeWarning),

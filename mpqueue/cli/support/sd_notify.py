@@ -17,7 +17,8 @@ _STATUS_S = 1.0
 class Notifier:
     """Sends notifications for a unit with Type=notify and, optionally, WatchdogSec.
 
-    The protocol's environment variables are removed so that child processes cannot use them.
+    The constructor removes the protocol's environment variables, so that child processes cannot use
+    them. A second Notifier in the same process therefore sends nothing.
     """
 
     def __init__(self) -> None:

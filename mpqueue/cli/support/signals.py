@@ -44,7 +44,8 @@ class SignalPipe:
 class Interrupts:
     """Context manager that raises KeyboardInterrupt on SIGINT and Terminated on SIGTERM.
 
-    A second signal makes the process exit immediately.
+    A signal that the process ignores on entry stays ignored. A second signal makes the process exit
+    immediately, unless it arrives within `DUPLICATE_WINDOW_S` of the first.
     """
 
     number = 0
@@ -84,7 +85,7 @@ class Interrupts:
 
 
 def _exit_now(number: int) -> None:
-    """Kill the subcommand's child processes and exit without further cleanup."""
+    """Kill the children started with `multiprocessing`, and exit without further cleanup."""
     processes = sys.modules.get("multiprocessing")
     for child in processes.active_children() if processes is not None else ():
         child.kill()

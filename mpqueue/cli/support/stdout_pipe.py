@@ -67,7 +67,10 @@ class Reader:
         return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size
 
     def wait(self) -> None:
-        """Wait until all flushed output is read. Raise BrokenPipeError if the reader is gone."""
+        """Wait until all flushed output is read.
+
+        Raise BrokenPipeError if the reader closes its end before it has read all of that output.
+        """
         start = time.monotonic()
         remaining = buffered = self.unread()
         while remaining > 0:

@@ -28,14 +28,17 @@ def start(target: Callable[..., None], *args: Any) -> BaseProcess:
 
 
 def kill_all() -> None:
-    """Kill and reap all remaining child processes."""
+    """Kill and reap the remaining children that were started with `multiprocessing`."""
     for process in multiprocessing.active_children():
         process.kill()
         process.join()
 
 
 def check(processes: list[BaseProcess], role: str) -> None:
-    """Raise WorkerFailed if any of `processes` has failed. Each child prints its own error."""
+    """Raise WorkerFailed if any of `processes` has exited with a nonzero status or by a signal.
+
+    The message does not give the cause, because a child prints its own error.
+    """
     for process in processes:
         if process.exitcode:
             raise exit_codes.WorkerFailed(f"{role} {process.pid} failed ({process.exitcode})")

@@ -93,7 +93,8 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
     record->word_value |= 1ULL << (seq & 31);
 }
 
-/* Settles an entry that has a mark, is in a heap or is being moved. */
+/* Changes an entry that has a mark, is in a heap or is being moved to MPQ_ENTRY_SETTLED, and
+ * updates the heaps and counts that include it. The caller updates the totals. */
 static MPQ_NOINLINE void settle_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;
@@ -168,9 +169,10 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
         consumer->queue->path, (unsigned long long)seq);
 }
 
-/* Acks one delivery. The caller must call mpq_settle_commit() afterward. If a later item has reused
- * the table entry, the token cannot be checked. The result is then MPQ_OK if an earlier
- * mpq_ack_up_to() included this seq, and MPQ_STALE otherwise. */
+/* Acks one delivery. The caller must call mpq_settle_commit() afterward. Returns MPQ_OK, also for a
+ * repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has been
+ * reused or freed, the token cannot be checked. The result is then MPQ_OK if `seq` is below the
+ * limit of an earlier mpq_ack_up_to(), and MPQ_STALE otherwise. */
 static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -187,9 +189,10 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
     return MPQ_OK;
 }
 
-/* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they have no
- * lease or mark and belong to the ack window word that is already being modified. Returns the
- * number of items acked. */
+/* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they are in
+ * flight with a matching token, have no lease or mark, and belong to the ack window word that is
+ * already being modified. Returns the number of items acked, which is always 0 once the consumer
+ * has recorded a failure history. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
 {
@@ -215,8 +218,8 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
     return done;
 }
 
-/* Acks the deliveries, counts the stale ones in *bad, and returns the seq of the first stale
- * one. */
+/* Acks every delivery that is not stale, and counts the stale ones in *bad. Returns the seq of the
+ * first stale one, or 0 if there is none. */
 static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                          const uint64_t *tokens, uint32_t count, uint32_t *bad)
 {

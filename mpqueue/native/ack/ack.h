@@ -15,8 +15,9 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 /* Advances the ack window and stores the pending settlements in the control file. */
 void mpq_settle_commit(struct mpq_consumer *consumer);
 
-/* Advances the ack window until it is empty or covers `seq`. Fails only if memory or file
- * descriptors run out. */
+/* Does nothing if the ack window covers `seq`. Otherwise advances it until it is empty or covers
+ * `seq`, and commits. Fails if an unsettled item cannot be held, because memory ran out or its
+ * segment could not be opened or mapped. */
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
                                 struct mpq_error *error);
 

@@ -4,8 +4,9 @@
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
  * An attempt is confirmed if no other item can have caused it to fail: the item was nacked, only
- * its own lease expired, or nothing else was in flight. If the consumer dies with several items in
- * flight, their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
+ * its own lease expired, or it was the last allowed attempt and nothing else was in flight. A
+ * normal close also confirms attempts other than the last. If the consumer dies with several items
+ * in flight, their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
@@ -82,8 +83,8 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
-/* Call this when a second item is delivered. The first item's attempt becomes unconfirmed, because
- * either item could now cause a crash. */
+/* Clears consumer->alone when another item is delivered. If the item that was alone is still in
+ * flight, its attempt becomes unconfirmed, because either item could now cause a crash. */
 static void end_alone(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);

@@ -6,7 +6,8 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Returns the word of the attempts table for `seq`, without its tag, or 0 if there is none. */
+/* Returns the attempt count (the low 16 bits) and the MPQ_ATTEMPTS_CONFIRMED flag that the attempts
+ * table stores for `seq`. Returns 0 if the table has no value for this seq. */
 static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
 {
     const uint64_t word =
@@ -14,7 +15,8 @@ static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t
     return (word & ~(MPQ_ATTEMPTS_CONFIRMED | UINT16_MAX)) == 0 ? word : 0;
 }
 
-/* Returns the attempts that an item had before it was moved or imported. */
+/* Returns the attempts that an item had before it was moved or imported, as stored in its
+ * extension. Returns 0 if none are stored or the item is a dead letter. */
 uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out);
 
 /* Fills in out->attempts and out->confirmed for a frame that has no entry yet. */
@@ -23,19 +25,22 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Records the delivery of an item whose attempt a supervisor will count later. */
+/* Replaces mpq_attempts_increment() for a delivery that a supervisor will count later. It counts
+ * nothing. If another item was in flight alone, that item's attempt becomes unconfirmed. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
 /* Confirms the attempts of the items in flight when the consumer closes, so that the next consumer
- * does not treat the close as a crash. Does nothing after mpq_consumer_set_failed(). An item's last
- * allowed attempt always stays unconfirmed, so that no item is dead-lettered for a failure that
- * another item may have caused. */
+ * does not treat the close as a crash. Does nothing after mpq_consumer_set_failed(). The function
+ * skips deliveries that were not counted. It also does not confirm an item's last allowed attempt,
+ * so that no item is dead-lettered for a failure that another item may have caused. */
 void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
-/* Stores the entry's attempts and due time where the next consumer will find them. */
+/* Stores the entry's attempts and due time for the next consumer. A mark is used if the entry
+ * already has one, is delayed or has had more than one attempt. Otherwise, or if the mark cannot be
+ * created, only the attempts are stored, in the attempts table. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Like mpq_entry_store(), but always uses a mark. Can fail only if the entry has no mark yet. */

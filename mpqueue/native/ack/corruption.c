@@ -3,7 +3,8 @@
  * I1. Losses are counted exactly, by sequence number. Numbers that were already settled or never
  *     issued do not count.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
- * I3. Corrupt bytes are quarantined (copied to corrupt/) before the consumer skips them. */
+ * I3. Corrupt bytes that the scan finds are quarantined (copied to corrupt/), if space allows,
+ *     before the scan skips them. */
 #include "ack/corruption.h"
 
 #include "base/error.h"
@@ -97,8 +98,9 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
 }
 
 /* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Reports corruption if this loses any item. During a peek, it returns an error and
- * records nothing.
+ * scan at `to`. Seqs that were already settled or never issued are not counted. Returns MPQ_CORRUPT
+ * if any item was lost, and MPQ_OK if none was. During a peek, returns MPQ_CORRUPT and records
+ * nothing.
  *
  * The item `first` is settled last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts
@@ -186,7 +188,8 @@ bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_se
            seq_at_end(consumer, segment->generation, &tail) > consumer->read_seq;
 }
 
-/* Counts the consecutive missing or unusable segment files that start at `generation`. */
+/* Counts the consecutive missing or unusable segment files from `generation` up to the tail. The
+ * caller has found that the first one is missing or unusable, so the result is at least 1. */
 static uint64_t count_missing_segments(struct mpq_queue *queue, uint64_t generation,
                                        uint64_t tail_position)
 {

@@ -5,11 +5,15 @@
 #include "include/mpq.h"
 
 /* Moves the read position from a corrupt frame header to the next valid frame, and records the
- * skipped items as lost. `segment` is NULL if the whole file is missing or unusable. */
+ * skipped items as lost. If the segment has no further valid frame, the position moves to the next
+ * segment or the tail. `segment` is NULL if the whole file is missing or unusable. Returns
+ * MPQ_CORRUPT if items were lost, and MPQ_OK if none were. During a peek, returns MPQ_CORRUPT
+ * without moving the position or recording a loss. */
 mpq_status mpq_skip_corruption(struct mpq_consumer *consumer, struct mpq_segment *segment,
                                struct mpq_error *error);
 
-/* Returns true if the segment file was truncated and the missing part contained items. */
+/* Returns true if the segment's header does not match its file, as after truncation, and the
+ * segment had items that the scan has not reached. */
 bool mpq_segment_is_truncated(struct mpq_consumer *consumer, const struct mpq_segment *segment);
 
 /* Records a loss in the statistics and in the handle's pending events, describes it in `error`, and
@@ -18,13 +22,17 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);
 
-/* Reports corruption that a peek found. The next reserve records the loss. */
+/* Describes corruption that a peek found in `error`, and returns MPQ_CORRUPT. The loss is recorded
+ * only when a reserve reaches it. */
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
-/* Marks a segment as corrupt, so that reclamation deletes its file instead of reusing it. */
+/* Flags a segment as corrupt in its ring entry, if it still has one, so that reclamation deletes
+ * its file instead of reusing it. */
 void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation);
 
-/* Saves a loss for the next reserve to report. The _locked variant requires consumer->mutex. */
+/* Saves an error, usually a loss, for the next reserve to report. If a loss is already saved, the
+ * two are combined. If another kind of error is already saved, the new one is discarded. The
+ * _locked variant requires consumer->mutex, and the other variant acquires it. */
 void mpq_defer_error(struct mpq_consumer *consumer, const struct mpq_error *error);
 void mpq_defer_error_locked(struct mpq_consumer *consumer, const struct mpq_error *error);
 

@@ -6,7 +6,7 @@
  * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
  * I2. The state to be written is copied under consumer->mutex, so no ack can change it midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
- * I4. A segment is reclaimed only after both slots show that all of its items are settled.
+ * I4. A segment's file is freed only after both slots show that all of its items are settled.
  * I5. The marks are synced after the state is copied and before the slot is written. */
 #include "ack/cursor.h"
 
@@ -365,7 +365,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
-    /* Write the other slot too if that allows a segment to be reclaimed. */
+    /* Write the other slot too if that may allow a segment to be reclaimed. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_settled_marks[0] != consumer->slot_settled_marks[1]))
@@ -389,8 +389,8 @@ static uint64_t window_generation(const struct mpq_consumer *consumer)
 #define DELAY_CHECK_MAX_NS (1000 * MPQ_MS)
 #define FOREVER_NS (3600000 * MPQ_MS)
 
-/* Returns true if some fully settled segments have not been freed yet, because the `retain` option
- * keeps them or because removing them failed. */
+/* Returns true if an earlier reclamation left segments that still have to be freed, detached or
+ * trimmed, for example because the `retain` option keeps them or an operation failed. */
 static bool has_unreclaimed(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->oldest_generation) < consumer->reclaimed ||
@@ -423,7 +423,8 @@ static void wake_writer(struct mpq_consumer *consumer)
         (void)consumer->queue->io->futex_wake(consumer->queue->io, &consumer->writer_event, 1);
 }
 
-/* Sleeps until the writer is woken or has periodic work to do, and does that work. */
+/* Sleeps until the writer is woken or its next periodic check is due. If it was not woken, flushes
+ * overdue items and retries any unfinished reclamation. The caller handles the deadlines. */
 static void writer_idle(struct mpq_consumer *consumer)
 {
     const bool unreclaimed = has_unreclaimed(consumer);

@@ -14,14 +14,16 @@ int mpq_cursor_read(struct mpq_queue *queue, int fd, int index, uint8_t *slot);
  * bytes to write. */
 uint64_t mpq_cursor_finalize(struct mpq_queue *queue, uint8_t *slot);
 
-/* Opens and syncs the cursor file, creating it if it is missing. */
+/* Opens and syncs the cursor file. Creates it if it is missing, and extends it if it is short. */
 mpq_status mpq_cursor_open(struct mpq_queue *queue, int *fd, struct mpq_error *error);
 
 /* Returns the disk space that mpq_cursor_open() needs because the file is lost or truncated. */
 uint64_t mpq_cursor_missing_bytes(struct mpq_queue *queue);
 mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Wakes the writer thread if there are acks to sync, segments to free or an earlier deadline. */
+/* Starts or wakes the writer thread if there are segments to free, a deadline earlier than the one
+ * it is waiting for, or (under the policies `group` and `interval`) acks to sync. Does nothing if
+ * the queue is poisoned. The caller holds consumer->mutex. */
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 

@@ -9,7 +9,7 @@ enum mpq_entry_state {
     MPQ_ENTRY_NONE,
     MPQ_ENTRY_IN_FLIGHT,
     MPQ_ENTRY_READY,
-    MPQ_ENTRY_LOST, /* the first item of a corrupt range whose losses are still being counted */
+    MPQ_ENTRY_LOST, /* a corrupt item, or the first of a corrupt range, not yet counted as lost */
     MPQ_ENTRY_SETTLED,
     MPQ_ENTRY_DELAYED,
     MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
@@ -27,12 +27,13 @@ struct mpq_entry {
     bool prefetched : 1; /* in flight, but the application has not received it yet */
     bool confirmed : 1; /* see attempts.c */
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
-    bool copied : 1; /* The frame is the copy of a delayed item. */
+    bool copied : 1; /* The frame has a due time and is a copy, as compaction makes. */
     bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
-/* Returns true if the entry is not settled and, if `active` is true, not delayed either. */
+/* Returns false for a settled entry, and also for a delayed entry if `active` is true. Returns true
+ * for every other entry. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
     return entry->state != MPQ_ENTRY_SETTLED && !(active && entry->state == MPQ_ENTRY_DELAYED);

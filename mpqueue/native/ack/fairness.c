@@ -3,13 +3,15 @@
  * Ready items are normally delivered in seq order, so a retry goes before every newer item. Backoff
  * alone does not prevent starvation. If a dozen items each fail slowly, the first can be due again
  * before the last has failed. An item that crashes the consumer is never nacked, so it gets no
- * backoff. A repeated failure is an item that has failed at least twice. It gets a key in
- * consumer->ready that is higher than any seq.
+ * backoff. A repeated failure is an item that has failed at least twice. When its delay or lease
+ * ends, or a new consumer finds it, it gets a key in consumer->ready that is higher than any seq.
+ * An item keeps its normal key if it has reached max_attempts or was nacked without a delay, or if
+ * it was in flight during a crash and attempts are limited.
  *
  * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
  *     failure. This also holds if the consumer is restarted in between.
  * I2. If a repeated failure was in flight when the previous consumer crashed and attempts are
- *     unlimited, all unread items are delivered before it.
+ *     unlimited, all items that are unread when the new consumer finds it are delivered before it.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due, and items that crashed the consumer in the order of their attempts.
  * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */

@@ -13,7 +13,8 @@
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
  * I3. record.held_items is the number of unsettled held entries. If a new consumer finds fewer held
  *     items, it reports the difference as lost (see held_load.c).
- * I4. Every marked entry has a segment record with a mapping, so updating a mark cannot fail.
+ * I4. Every marked entry has a segment record, which keeps the segment mapped unless its file is
+ *     missing or unusable. Updating a mark therefore never returns an error.
  *
  * The Spin model is tests/models/spin/held.pml. */
 #include "ack/held.h"
@@ -38,7 +39,8 @@
 
 /* ---- segments */
 
-/* Returns the index of the first segment whose generation is at least `generation`. */
+/* Returns the index of the first segment whose generation is at least `generation`, or held->count
+ * if there is none. */
 static uint32_t index_of_generation(const struct mpq_held *held, uint64_t generation)
 {
     uint32_t low = 0, high = held->count;
@@ -201,8 +203,9 @@ void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position)
     consumer->record_changed = consumer->cursor_dirty = true;
 }
 
-/* Finds the first segment at or after *generation that has unsynced marks, and moves their byte
- * range to the caller. Returns a reference to its mapping, or NULL if there is no such segment. */
+/* Finds the first segment at or after *generation that has unsynced marks, stores their byte range
+ * in *from and *to, and clears that range in the segment's record. Advances *generation past the
+ * segment. Returns a reference to its mapping, or NULL if there is no such segment. */
 static struct mpq_segment *take_dirty(struct mpq_consumer *consumer, uint64_t *generation,
                                       uint64_t *from, uint64_t *to)
 {
@@ -270,7 +273,8 @@ static uint32_t index_of_seq(const struct mpq_held *held, uint64_t seq)
     return low;
 }
 
-/* Returns the index of the segment's first entry whose seq is at least `seq`. */
+/* Returns the index of the segment's first entry whose seq is at least `seq`, or segment->count if
+ * there is none. */
 static uint32_t index_in_segment(const struct mpq_held_segment *segment, uint64_t seq)
 {
     uint32_t low = 0, high = segment->count;

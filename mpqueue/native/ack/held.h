@@ -10,7 +10,7 @@
  * the large series of consecutive settled frames, or all series. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-struct mpq_held_segment { /* a segment that has marks */
+struct mpq_held_segment { /* a segment that has or may have marks */
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
@@ -23,8 +23,8 @@ struct mpq_held_segment { /* a segment that has marks */
     uint64_t bytes; /* total extent of the unsettled entries */
     uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
-    uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 */
-    uint64_t trimmed_bytes; /* as in the roll record; see trim.c */
+    uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
+    uint64_t trimmed_bytes; /* bytes counted toward max_segments, or 0 if not trimmed; see trim.c */
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
 };
@@ -32,8 +32,8 @@ struct mpq_held_segment { /* a segment that has marks */
 struct mpq_held {
     struct mpq_held_segment *segments; /* in generation order */
     uint32_t count, capacity;
-    uint64_t active; /* sum over the segments */
-    uint64_t first_active; /* the lowest seq of a held entry that is not delayed, or 0 */
+    uint64_t active; /* held entries that are neither settled nor delayed, in all segments */
+    uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
     uint64_t marks_end; /* All marks are below this position. */
     uint32_t reads; /* uses of the mappings since their pages were last released */
     uint32_t detached; /* the number of detached segments, including trimmed ones */
@@ -42,15 +42,17 @@ struct mpq_held {
     bool unfreed; /* A detached segment still has to be freed or trimmed. */
 };
 
-/* Returns the space that the segment's held items would take after compaction, which adds the
+/* Estimates the bytes that the segment's held items would take after compaction, which adds the
  * original ID, the attempts and the due time to each. */
 static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 {
     return segment->bytes + (uint64_t)segment->items * 64;
 }
 
-/* Returns true if detached segments take up too much space, and this one is at most half full.
- * Also returns true for a trimmed segment that still has blocks that should be released. */
+/* Returns true if this detached segment should be trimmed. That is the case if it is at most half
+ * full, and either the disk is nearly full or too many segments are detached. It is also the case
+ * if an earlier trim left blocks that should now be released. Returns false for a segment that is
+ * not detached, has no held items or has no mapping. */
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
@@ -67,11 +69,12 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
 /* Recounts the detached segments, and updates control->held_segments, `detached` and `unfreed`. */
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
-/* Sets `disk_short` if there are detached segments and the free disk space is less than one
- * segment_size for each of them, plus a margin. */
+/* Updates `disk_short`. It is true if there are detached segments and the free disk space is less
+ * than their counted size (control->held_segments) plus a margin of a few segments. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
-/* Returns the segment's mapping for reading, and keeps the resident set of these mappings small. */
+/* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
+ * releases the pages of the detached segments, to keep the resident set small. */
 struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
                                      struct mpq_held_segment *segment);
 
@@ -79,7 +82,8 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                     uint64_t position);
 
-/* Stores a mark in the frame at `position`. Its segment must have a record. */
+/* Stores a mark in the frame at `position`, without syncing it. The segment must have a record.
+ * Does nothing if the segment's file is missing or too short to contain the frame header. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
 /* Marks a frame as settled, using the next mark number (see held.c). The mark takes effect when the
@@ -100,8 +104,8 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the ready entry with the lowest key that is at least `key`, or NULL. If `key` is a seq,
- * the search may overlook repeated failures (see fairness.c). */
+/* Returns the ready entry with the lowest heap key that is at least `key`, or NULL. If `key` is a
+ * seq, the search may overlook repeated failures (see fairness.c). */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

@@ -108,8 +108,9 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     mpq_defer_error_locked(consumer, &error);
 }
 
-/* Syncs the delays that the previous consumer stored within the ack window. These delays must be
- * durable when its acks are, but the next cursor write may happen before the scan finds them. */
+/* Syncs the segments in which the previous consumer may have stored delays for items in the ack
+ * window, and poisons the queue if that fails. These delays must be durable when its acks are, but
+ * the next cursor write may happen before the scan finds them. */
 static void sync_window_delays(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

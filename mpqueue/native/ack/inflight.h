@@ -13,7 +13,7 @@
  * - suspect: an item that reached max_attempts with an unconfirmed attempt. See retry/isolation.c.
  * - ordered consumer: a consumer that has called mpq_keep_order(), as the forwarder does.
  * - token: a number that identifies one delivery of an item.
- * - in flight: delivered, and not yet settled or nacked.
+ * - in flight: delivered, until the item is settled, is returned to the queue or begins a move.
  * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
 #ifndef MPQ_ACK_INFLIGHT_H
 #define MPQ_ACK_INFLIGHT_H
@@ -49,7 +49,7 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
 };
 
 struct mpq_fairness { /* see fairness.c */
-    uint64_t others_end; /* Unread items below this seq go before repeated failures. */
+    uint64_t others_end; /* Unread items below this seq are delivered before repeated failures. */
     uint64_t retries; /* the number of keys that have been given to retries */
     uint64_t pass_end; /* The latest drain() delivers only items whose key is below this one. */
 };
@@ -61,8 +61,9 @@ struct mpq_consumer {
     struct mpq_file_lock role_lock;
     _Atomic bool closed;
     _Atomic uint32_t closing; /* set when a close begins */
-    /* Number of threads that are moving items. mpq_consumer_close() waits for them, because a move
-     * that copied an item without acking the original would leave a duplicate. */
+    /* Number of threads that are running a requeue, an explicit dead-lettering or a compaction.
+     * mpq_consumer_close() waits for them, because a move that copied an item without acking the
+     * original would leave a duplicate. */
     _Atomic uint32_t active_moves;
     _Atomic uint32_t close_finished; /* set after the consumer role is released */
     _Atomic uint32_t references; /* held by the opener and by mpq_consumer_retain() callers */
@@ -70,20 +71,23 @@ struct mpq_consumer {
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
     struct mpq_held held; /* the entries below the window start */
-    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY, by seq or original seq */
+    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the keys */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
     /* A lease with this deadline or an earlier one counts as expiring together with another lease,
      * so the expiry is not attributed to its item. See retry/lease.c. */
     uint64_t shared_expiry;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
-    uint64_t delays_checked_ns; /* Every deadline in `delays` is later than this time. */
-    struct mpq_dead_letters *dead_letters; /* NULL until the first dead letter */
+    uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
+    struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */
     struct mpq_failures *failures; /* NULL until the first failure is recorded */
     struct mpq_isolation isolation;
     struct mpq_fairness fairness;
     struct mpq_copies copies;
-    uint64_t alone; /* seq of the item whose last attempt began with nothing else in flight, or 0 */
+    /* The seq of a suspect in isolation, or of an item that began its last allowed attempt with
+     * nothing else in flight, or 0. It is reset when another item is delivered, and disables the
+     * fast path until then. */
+    uint64_t alone;
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
     bool failed; /* See mpq_consumer_set_failed(). */
@@ -105,13 +109,13 @@ struct mpq_consumer {
     struct mpq_segment *segment; /* reference to the most recently read segment */
     struct mpq_segment *view; /* reference to the newest mapping for zero-copy views */
     struct mpq_consumer_snapshot record;
-    bool record_open; /* `record` contains uncommitted settlements. */
+    bool record_open; /* `record` contains an uncommitted word of the ack window. */
     bool record_changed; /* `record` has other uncommitted changes. */
     bool blocked_on_claim; /* The scan stopped at an unpublished frame. */
     /* The read position at which a waiting reserve found a frame that a live producer had claimed
      * but not yet published, or 0. */
     uint64_t claimed_at;
-    uint32_t idle_waits; /* consecutive waits that made no progress */
+    uint32_t idle_waits; /* consecutive waits during which unread frames stayed unreadable */
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
@@ -119,7 +123,8 @@ struct mpq_consumer {
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
     _Atomic uint32_t waiting_threads;
     _Atomic bool has_poller;
-    _Atomic bool has_observers; /* Some threads wait for items without reserving them. */
+    /* Set by mpq_consumer_peek() or the notification thread, and never cleared. */
+    _Atomic bool has_observers;
 
     /* ---- state of the cursor file */
     struct mpq_descriptor cursor_file;
@@ -128,7 +133,8 @@ struct mpq_consumer {
     int cursor_next; /* index of the cursor slot to write next */
     uint64_t slot_position[2];
     uint64_t slot_settled_marks[2];
-    bool cursor_dirty; /* Some acks or delays have not been written to the cursor file yet. */
+    /* Some settlements or delays may not be durable until the next cursor write. */
+    bool cursor_dirty;
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
     uint64_t moves_flushed;
@@ -165,9 +171,9 @@ static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, 
     return &consumer->entries[seq & consumer->entry_mask];
 }
 
-/* Returns the entry of `seq`. If there is none, returns an unrelated entry instead of NULL, so the
- * caller must check entry->seq. The pointer is
- * valid until the next mpq_settle_commit(), which can move entries out of the ack window. */
+/* Returns the entry of `seq`, whether held or in the ack window. If there is none, returns an
+ * unrelated entry instead of NULL, so the caller must check entry->seq. The pointer is valid until
+ * the next mpq_settle_commit(), which can move entries out of the ack window. */
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = mpq_window_entry(consumer, seq);
@@ -175,8 +181,8 @@ static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint
     return held != NULL ? held : entry;
 }
 
-/* Adjusts the number of entries in state MPQ_ENTRY_MOVING, and publishes the number of entries that
- * are neither ready nor in flight. */
+/* Adds `by` to the number of entries in state MPQ_ENTRY_MOVING. Then stores the number of entries
+ * that are delayed or being moved in control->delayed_items. */
 static inline void mpq_count_moving(struct mpq_consumer *consumer, int by)
 {
     consumer->moving += (uint32_t)by;
@@ -208,7 +214,8 @@ bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Fails if the consumer is closed or was inherited through fork(). */
+/* Fails with MPQ_FORKED if the consumer was inherited through fork(), and with MPQ_CLOSED if it is
+ * closed or its queue handle is closing. */
 mpq_status mpq_consumer_check(struct mpq_consumer *consumer, struct mpq_error *error);
 
 /* Like mpq_consumer_check(), but also keeps the handle open until the caller calls mpq_exit(). */
@@ -250,7 +257,8 @@ void mpq_consumer_unlock_if_local(struct mpq_consumer *consumer, bool local);
  * the consumer's queue handle is still open. */
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer);
 
-/* Returns true if no unsettled items remain other than those in flight. */
+/* Returns true if no item is ready, delayed or being moved, and the scan has reached the tail.
+ * Items may still be in flight. */
 bool mpq_nothing_pending(const struct mpq_consumer *consumer);
 
 /* Asserts that the caller holds consumer->mutex, unless it is a forked child. */

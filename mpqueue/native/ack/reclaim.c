@@ -33,7 +33,9 @@
 #define KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
 
 /* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
- * max_segments. The count of live segments includes that segment and one preallocated segment. */
+ * max_segments. The count of live segments includes that segment and one preallocated segment.
+ * Returns false if the segment is too far below the ring for producers to find, or if the handle
+ * has `weak_lock` set. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
@@ -64,8 +66,9 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
     return true;
 }
 
-/* Unlinks a segment file and frees its disk blocks. Unlinking alone would not free them while an
- * idle handle has the file mapped. Returns 0, or -1 with errno set. */
+/* Unlinks a segment file, and frees its disk blocks unless a zero-copy view, backup or hard link
+ * may need them. Unlinking alone would not free them while an idle handle has the file mapped.
+ * Returns 0, or -1 with errno set if the unlink failed. */
 static int delete_file(struct mpq_queue *queue, const char *name)
 {
     mpq_io *io = queue->io;
@@ -194,7 +197,8 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
     return needed;
 }
 
-/* Prepares a segment with held items for leaving the ring. Returns false on failure. */
+/* Durably sets the `detached` flag in the roll record of a segment with held items, before it
+ * leaves the ring. If the sync fails, poisons the queue and returns false. */
 static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -212,7 +216,9 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
     return true;
 }
 
-/* Frees or detaches the segments of the ring below generation `end`. */
+/* Removes the segments below generation `end` from the ring, oldest first. A segment with held
+ * items is detached, and any other is freed. Stops at the first segment that the `retain` option
+ * keeps, or at the first failure. */
 static void advance_ring(struct mpq_consumer *consumer, uint64_t end)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -254,7 +260,8 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     return found;
 }
 
-/* Frees the detached segments whose held items are all settled. */
+/* Frees the detached segments whose held items are all settled in both cursor slots, unless the
+ * `retain` option keeps them. */
 static void free_detached(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -4,7 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Frees the segments that both cursor slots show to be settled. The caller holds no lock. */
+/* Frees the segments that both cursor slots show to be settled, unless the `retain` option keeps
+ * them. Also detaches segments that still have held items, and trims them if necessary. Does
+ * nothing if the queue is poisoned or its control file is invalid. The caller holds no lock. */
 void mpq_reclaim(struct mpq_consumer *consumer);
 
 #endif

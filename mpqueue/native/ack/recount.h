@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Recomputes the totals of settled items and bytes. It counts the unsettled frames between the ack
- * window start and the tail, and subtracts them from the totals that producers have claimed. */
+/* Recomputes the totals of settled items and bytes. It counts the held items and the unsettled
+ * frames between the window start and the tail, subtracts them from the totals that producers have
+ * claimed, and commits the result. */
 void mpq_recount(struct mpq_consumer *consumer);
 
 /* Recomputes only the total of settled bytes. Items in corrupt data ahead of the scan then remain

@@ -41,18 +41,19 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error);
 
-/* Settles the entry as lost and returns MPQ_CORRUPT. */
+/* Settles the entry as lost, commits, records the loss and returns MPQ_CORRUPT. This function does
+ * not quarantine the frame. */
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 
-/* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. The caller holds no
- * lock. */
+/* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. If the frame is
+ * corrupt, settles the item as lost and returns MPQ_CORRUPT. The caller holds no lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
 
-/* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if they fit.
- * Otherwise `item` points into the segment and holds a reference to it. Copying can raise SIGBUS,
- * so call this function before updating consumer state. */
+/* Fills in `item` from a scanned frame. The extension and body are copied to `buffer` if it is not
+ * NULL and they fit. Otherwise `item` points into the segment and holds a reference to it. Copying
+ * can raise SIGBUS, so call this function before updating consumer state. */
 void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_result *out,
                          struct mpq_buffer *buffer, struct mpq_item *item);
 

@@ -69,7 +69,8 @@ static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, u
                       : now - mpq_min64(from - due, now);
 }
 
-/* Reads the frame header of a marked entry. Returns its segment, or NULL if it is unreadable. */
+/* Reads the frame header of a marked entry. Returns its segment, or NULL if the entry has no mark
+ * or the header is unreadable. */
 static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
                                              const struct mpq_entry *entry,
                                              struct mpq_frame_info *info)
@@ -85,7 +86,8 @@ static const struct mpq_segment *read_header(struct mpq_consumer *consumer,
     return segment;
 }
 
-/* Shortens the deadlines of the items that are due sooner after a change of the wall clock. */
+/* Recomputes the deadline of each delayed item from the due time in its frame, after the wall clock
+ * was set forward. A deadline is changed only if it becomes earlier. */
 static void recompute_deadlines(struct mpq_consumer *consumer)
 {
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, false); entry != NULL;

@@ -21,10 +21,12 @@ static inline uint64_t mpq_next_deadline(const struct mpq_consumer *consumer)
     return mpq_min64(mpq_heap_min(&consumer->leases), mpq_heap_min(&consumer->delays));
 }
 
-/* Returns the nanoseconds until the earliest deadline, or UINT64_MAX if there is none. */
+/* Returns the nanoseconds until the earliest deadline, 0 if it has passed, or UINT64_MAX if there
+ * is none. */
 uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
 
-/* Returns true if a deadline has passed, or may have passed because the wall clock was changed. */
+/* Returns true if a deadline has passed, or if an item is delayed and the wall clock was set
+ * forward, which can end its delay. */
 bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
 /* Returns true if an in-flight item has a lease that has expired. */
@@ -39,7 +41,8 @@ static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
 bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
                             uint64_t seq, uint64_t token);
 
-/* Returns the deadline for the due time of a frame, or 0 if the item is ready. */
+/* Converts the due time of a frame to a deadline. Returns 0 if the item is ready: it has no due
+ * time, it is already due, or the delay is a retry delay and the consumer is ordered. */
 uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 
@@ -53,12 +56,13 @@ void mpq_delay_begin(struct mpq_consumer *consumer, struct mpq_entry *entry, uin
 void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
                    enum mpq_entry_state state);
 
-/* Returns the seq that a marked item had before any move. */
+/* Returns the seq that a marked item had before any move. Returns its current seq if the entry has
+ * no mark or its frame is unreadable. */
 uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns the key in consumer->ready for a ready item. This is the seq that the item
- * had before any compaction, so that items with the same due time stay in the order of their puts.
- */
+/* Returns the normal key in consumer->ready for an item, which is its seq. A copy that compaction
+ * made uses the seq of its original, so that items with the same due time stay in the order of
+ * their puts. An ordered consumer uses the current seq for every item. */
 uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */

@@ -1,9 +1,9 @@
 /* trim.c - Release the disk space of the settled frames in a detached segment.
  *
  * Compaction cannot move an item in flight, needs free disk space, and can fall behind. Trimming
- * has none of these limits: each series of settled frames becomes a hole, and only the held items
- * count toward max_segments from then on. The state word of a hole's first frame gives the hole's
- * size.
+ * has none of these limits: each large enough series of settled frames becomes a hole, and only the
+ * held items count toward max_segments from then on. The state word of a hole's first frame gives
+ * the hole's size.
  *
  * I1. A frame becomes part of a hole only if both cursor slots show that it is settled.
  * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
@@ -66,7 +66,8 @@ static void release_hole(const struct trim *trim, uint64_t from, uint64_t to)
     mpq_release_mapped_blocks(trim->queue->io, trim->mapping->base, from + MPQ_FRAME_HEADER, to);
 }
 
-/* Returns true if no zero-copy view, backup or hard link uses the file. */
+/* Returns true if no zero-copy view, backup or hard link uses the file. Returns false if one does,
+ * or if that cannot be determined. */
 static bool is_private(const struct trim *trim)
 {
     mpq_io *io = trim->queue->io;
@@ -83,8 +84,8 @@ static bool is_private(const struct trim *trim)
     return result;
 }
 
-/* Trims a segment, given a copy of its record. Returns its new trimmed_bytes, or 0 if the
- * attempt must be repeated later. */
+/* Trims a segment, given a copy of its record. Returns its new trimmed_bytes, or 0 if a view,
+ * backup or hard link may need the settled frames, so that trimming must be retried later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {
     struct mpq_queue *queue = trim->queue;
@@ -111,7 +112,9 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
     return shared ? 0 : bytes;
 }
 
-/* Copies the record of the next segment to trim into *segment. Returns false if there is none. */
+/* Finds the first segment after segment->generation that needs trimming, and copies its record into
+ * *segment. Sets *min_hole to the size in bytes of the smallest hole to make. Returns false if
+ * there is no such segment. */
 static bool next_to_trim(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                          uint64_t *min_hole)
 {

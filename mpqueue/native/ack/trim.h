@@ -4,8 +4,9 @@
 
 #include "ack/inflight.h"
 
-/* Trims every segment for which mpq_held_needs_trim() is true. The caller holds cursor_mutex but
- * not consumer->mutex, and has armed a SIGBUS guard. */
+/* Trims every segment for which mpq_held_needs_trim() is true, except those that a zero-copy view,
+ * a backup or a hard link may need. The caller holds cursor_mutex but not consumer->mutex, and has
+ * armed a SIGBUS guard. */
 void mpq_trim(struct mpq_consumer *consumer);
 
 #endif

@@ -7,7 +7,7 @@
  *
  * The window start passes settled items. It also passes an unsettled item, which then becomes held
  * (see held.c), in three cases:
- * - The item is delayed or already has a mark. Holding it then costs no write.
+ * - The item is delayed or already has a mark. Holding it then usually costs no write.
  * - The window is full.
  * - The item would keep settled segments from being reclaimed.
  *

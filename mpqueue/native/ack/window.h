@@ -6,7 +6,8 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Prepares the ack window for an entry of `seq`, the next item of the scan, at `position`. */
+/* If the ack window is empty, moves its start to the next item of the scan, which has `seq` and is
+ * at `position`. Otherwise does nothing. */
 static inline void mpq_window_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t position)
 {
     if (consumer->record.window_start == consumer->read_seq) {
@@ -22,9 +23,10 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
                                     const struct mpq_scan_result *frame,
                                     enum mpq_entry_state state);
 
-/* Moves the window start past the items that are settled or should be held, until the window is
- * empty or covers `seq`. Pass 0 if no particular seq is needed. Fails if an item cannot be held.
- * The caller must commit the consumer record before it settles another item. */
+/* Moves the window start past the items that are settled or should be held (see window.c). If
+ * necessary, also holds further items until the window is empty or covers `seq`. Pass 0 if no
+ * particular seq is needed. Fails if an item cannot be held. The caller must commit the consumer
+ * record before it settles another item. */
 mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error);
 
 #endif

@@ -18,7 +18,8 @@ int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd);
 /* Returns the stored file descriptor, or -1 if it is not open or other code has closed it. */
 int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
 /* Returns the stored file descriptor, first reopening `name` if other code has closed the
- * descriptor. Returns -1 if `name` cannot be opened or is now a different file. Thread-safe. */
+ * descriptor. Returns -1 if `name` cannot be opened or is now a different file, and also if no
+ * descriptor is stored, as after mpq_descriptor_close. Thread-safe. */
 int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
                           const char *name, int flags);
 void mpq_descriptor_close(mpq_io *io, struct mpq_descriptor *descriptor);

@@ -83,7 +83,7 @@ struct mpq_io {
     /* Reads the kernel's boot id. The environment variable MPQ_BOOT_ID overrides the id. */
     int (*boot_id)(mpq_io *io, char out[40]);
     int (*random)(mpq_io *io, void *data, size_t bytes);
-    void *(*alloc)(mpq_io *io, size_t bytes); /* returns zeroed memory */
+    void *(*alloc)(mpq_io *io, size_t bytes); /* returns zeroed memory, or NULL on failure */
     void (*free)(mpq_io *io, void *memory);
     int (*spawn)(mpq_io *io, pthread_t *thread, void *(*run)(void *),
                  void *arg); /* returns 0 or an errno value */

@@ -16,8 +16,9 @@ uint64_t mpq_process_pid_namespace(mpq_io *io);
 /* Stores this process's command name, padded with NUL bytes, or an empty string if unknown. */
 void mpq_process_name(mpq_io *io, char name[16]);
 
-/* Checks whether the filesystem that contains `fd` can safely hold a queue. Sets *name to NULL if
- * it can, and otherwise to the filesystem's type name. Returns 0, or -1 with errno set. */
+/* Checks whether the filesystem that contains `fd` is of a type that is known to be unsafe for a
+ * queue, such as NFS or FUSE. Sets *name to the type's name if it is, and otherwise to NULL.
+ * Returns 0 in both cases, or -1 with errno set if the type cannot be read. */
 int mpq_filesystem_unsupported(mpq_io *io, int fd, const char **name);
 
 /* Returns the bytes that an unprivileged process can still allocate on the filesystem that contains
@@ -42,7 +43,8 @@ void mpq_prefault_for_write(mpq_io *io, void *address, size_t bytes);
 void mpq_release_pages(mpq_io *io, void *address, size_t bytes);
 
 /* Frees the disk blocks of a file from offset `from` to its end, even if processes have it mapped.
- * The range then reads as zeros. Does nothing if the filesystem cannot create holes. */
+ * Only whole pages are freed, and they then read as zeros. Does nothing if the filesystem cannot
+ * create holes. */
 void mpq_release_blocks(mpq_io *io, int fd, uint64_t from, uint64_t file_bytes);
 
 /* Like mpq_release_blocks(), for the whole pages between two offsets of a writable mapping. */

@@ -1,6 +1,7 @@
 /* names.c - Classify directory entries by name.
  *
- * A foreign name is one that mpqueue never creates. Destroying a queue does not delete such files.
+ * A name that matches no pattern is foreign. That includes `corrupt`, `dead` and `destroyed`, which
+ * the core handles separately. Destroying a queue does not delete other foreign files.
  *
  * I1. A name is classified as a queue file only if all of it matches a pattern. */
 #include "base/names.h"

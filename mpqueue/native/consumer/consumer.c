@@ -2,7 +2,8 @@
  *
  * I1. At most one handle has the role. It holds a file lock that the kernel releases if the process
  *     dies.
- * I2. Deliveries are tracked only in memory, so a new consumer redelivers all unsettled items.
+ * I2. Only the consumer's memory records which items are in flight, so a new consumer treats them
+ *     like any other unsettled items. Their attempt counts are kept (see ack/attempts.c).
  * I3. Acks are stored in the control file, which survives a process crash, and in the cursor file,
  *     which survives a reboot. */
 #include "consumer/consumer.h"
@@ -215,7 +216,8 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
     return MPQ_OK;
 }
 
-/* Waits until another thread closes this handle's current consumer, if there is one. */
+/* Waits until another thread closes this handle's current consumer, if there is one. Returns
+ * MPQ_CONSUMER_BUSY if the call's deadline passes first. */
 static mpq_status wait_for_local_consumer(struct mpq_queue *queue, const struct mpq_call *call,
                                           struct mpq_error *error)
 {

@@ -130,7 +130,8 @@ static int compare(const void *left, const void *right)
     return (a->original_seq > b->original_seq) - (a->original_seq < b->original_seq);
 }
 
-/* Delays each ready item that has a delayed copy. Returns false if out of memory. */
+/* Gives each ready item that has a delayed copy the deadline of that copy, and the higher of their
+ * attempt counts. Returns false if out of memory. */
 static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies *copies)
 {
     qsort(copies->list, copies->count, sizeof *copies->list, compare);

@@ -56,8 +56,8 @@ void mpq_notify_arm(struct mpq_consumer *consumer)
     (void)io->futex_wake(io, &consumer->notify_event, 1);
 }
 
-/* Calls mpq_reserve_wait() once, with consumer->mutex released. Then signals the descriptor if a
- * reserve might return an item or an error. */
+/* Calls mpq_reserve_wait() once, with consumer->mutex released, and saves its error for the next
+ * reserve. Then signals the descriptor if a reserve might return an item or an error. */
 static void wait_for_items(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);

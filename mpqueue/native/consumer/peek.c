@@ -34,7 +34,8 @@ static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct
     return entry->confirmed && mpq_attempts_exhausted(consumer, entry->attempts);
 }
 
-/* Advances the scan until the next `count` items to be delivered are in the ready heap. */
+/* Advances the scan until the next `count` items to be delivered are in the ready heap. Returns
+ * MPQ_EMPTY if the scan runs out of items first. */
 static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count,
                                    struct mpq_error *error)
 {
@@ -56,8 +57,8 @@ static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, ui
 {
     for (struct mpq_entry *entry = ready_after(consumer, NULL); entry != NULL && *found < count;
          entry = ready_after(consumer, entry)) {
-        /* Omit items that are corrupt or have reached max_attempts. A later reserve records them as
-         * lost or moves them to the dead-letter queue. */
+        /* Omit corrupt items, which a later reserve records as lost, and items that it will move to
+         * the dead-letter queue. Suspects are not omitted. */
         if (!awaits_dead_letter(consumer, entry) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;
@@ -82,8 +83,9 @@ mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items, 
     return status;
 }
 
-/* Discards the scanned items in [first, end) that are ready or delayed, and those whose
- * dead letter could not be stored. Returns their number. */
+/* Discards the scanned items with seqs in [first, end) that are ready or delayed, and the items
+ * below `end` that are waiting to be moved to the dead-letter queue. Items in flight are kept.
+ * Returns the number of discarded items. */
 static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, uint64_t end)
 {
     uint64_t dropped = mpq_dead_letter_discard(consumer, end);

@@ -4,7 +4,7 @@
  * the exceptions. A run is a series of equally sized items that are adjacent in one segment.
  *
  * I1. The header and body checksums are verified before an item is delivered.
- * I2. The attempt is counted in the control file before the item is delivered, unless the
+ * I2. The attempt is stored (see ack/attempts.c) before the item is delivered, unless the
  *     consumer has called mpq_supervise(). */
 #include <string.h>
 
@@ -55,7 +55,8 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     consumer->compacted = 0;
 }
 
-/* Reads an item that is ready for redelivery. */
+/* Reads and verifies an item from the ready heap. If it is corrupt, returns MPQ_CORRUPT and, except
+ * during a peek, settles the item as lost. */
 static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -148,7 +149,8 @@ static inline mpq_status next_candidate(struct mpq_consumer *consumer, struct mp
 
 /* Like next_candidate(), but applies max_attempts. An item that has reached the limit is queued
  * to be moved to the dead-letter queue, unless it must be retried in isolation first. Returns
- * MPQ_AGAIN if the caller should perform those moves before it continues. */
+ * MPQ_AGAIN if the caller should perform those moves before it continues, and MPQ_EMPTY if no item
+ * is ready or a suspect blocks delivery. */
 static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct mpq_range *range,
                                           struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -203,8 +205,9 @@ static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_ra
     return next_with_attempts_left(consumer, range, out, error);
 }
 
-/* Makes items ready for delivery if their lease or delay has expired. Returns true and sets *error
- * if that fails, or if an earlier call saved an error for this call to report. */
+/* Processes expired leases and delays. Returns true and sets *error if that fails, or if an earlier
+ * call saved an error for this call to report. A saved error is then cleared, except during a peek.
+ * Returns false if there is no error. */
 static bool check_pending_slow(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     if (mpq_process_deadlines(consumer, error) != MPQ_OK)
@@ -237,8 +240,8 @@ static inline void take(struct mpq_consumer *consumer, const struct mpq_scan_res
     deliver(consumer, entry, item);
 }
 
-/* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item is ready, or if
- * the next item's body is larger than `maximum` bytes. */
+/* Reserves the next item without using the fast path. Returns MPQ_EMPTY if no item can be delivered
+ * now, or if the next item's body is larger than `maximum` bytes. */
 static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *range,
                               uint32_t wanted, struct mpq_item *item, uint64_t maximum,
                               struct mpq_buffer *buffer, struct mpq_error *error)

@@ -35,10 +35,11 @@ struct wanted {
     struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
 };
 
-/* Returns true if the fast path can be used. The consumer must have no redeliveries, errors, dead
- * letters or leases pending, and must not be shut down. No item may be on its last attempt, which
- * needs confirmation (see ack/attempts.c). The last scan must not have stopped at an unpublished
- * frame, and the consumer must not be in a series of waits that made no progress. */
+/* Returns true if the fast path can be used. The ready heap must be empty, no delayed item or dead
+ * letter may be due, and no error may be pending. Leases must be off, and the handle must not be
+ * shut down with `immediate`. consumer->alone must be 0 and the limit on attempts must not be 1,
+ * because a last attempt needs confirmation (see ack/attempts.c). The last scan must not have
+ * stopped at an unpublished frame, and consumer->idle_waits must be 0. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -76,7 +77,7 @@ static uint32_t in_window(const struct mpq_consumer *consumer, uint32_t count)
     return consumer->read_seq < end ? (uint32_t)mpq_min64(count, end - consumer->read_seq) : 0;
 }
 
-/* Returns true if no previous consumer received or settled the item. */
+/* Returns true if the item is not settled and the attempts table has no attempt for it. */
 static MPQ_INLINE bool is_first_delivery(const struct mpq_queue *queue, uint64_t seq)
 {
     return !mpq_is_acked(queue, seq) && (uint16_t)mpq_attempts_word(queue, seq) == 0;

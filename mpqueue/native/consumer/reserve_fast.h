@@ -10,12 +10,13 @@ bool mpq_reserve_fast_one(struct mpq_consumer *consumer, struct mpq_buffer *buff
                           struct mpq_item *item);
 
 /* Reserves up to `count` items whose bodies total less than `below_bytes`. Returns the number of
- * items reserved. */
+ * items reserved, which is 0 if the fast path cannot handle the next item. */
 uint32_t mpq_reserve_fast_many(struct mpq_consumer *consumer, struct mpq_buffer *buffer,
                                struct mpq_item *items, uint32_t count, uint64_t below_bytes);
 
-/* Reserves the items of the same size that directly follow `run` and adds them to it. The run must
- * already contain at least one item. */
+/* Reserves the items of the same size that directly follow `run` and adds them to it, until it has
+ * run->wanted items or the fast path cannot continue. The run must already contain at least one
+ * item. */
 void mpq_reserve_fast_run(struct mpq_consumer *consumer, struct mpq_run *run);
 
 #endif

@@ -10,7 +10,8 @@
  *
  * I1. Under these policies, a gap is durable before the consumer passes it.
  * I2. A thread that stops waiting wakes another if there is more work than it will take itself.
- * I3. A put wakes every thread if any of them may be waiting only to peek. */
+ * I3. A put wakes every thread once the consumer has peeked or started a notification thread,
+ *     because a woken thread may then not take the item. */
 #include "consumer/reserve_wait.h"
 
 #include "shm/control.h"
@@ -55,8 +56,9 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 }
 
 /* Returns true if a reserve could make progress or the consumer is closing, in which case the
- * caller should not sleep. Sets *pending if the log has unread frames, *waits to the number of
- * consecutive waits without progress, and *interval_ns to the maximum time to sleep. */
+ * caller should not sleep. Sets *pending if the log has unread frames and no suspect blocks
+ * delivery. Sets *waits to consumer->idle_waits, and *interval_ns to the time until the next lease
+ * or delay ends, or UINT64_MAX. */
 static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits,
                           uint64_t *interval_ns)
 {
@@ -112,7 +114,8 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
 }
 
 /* If a producer claimed the frame at the read position and then died, turns the frame into a gap.
- * Returns true if the consumer now needs only a flush to be able to read that frame. */
+ * Returns true if the caller should flush to make the frame readable. Returns false if there is no
+ * frame, it is already readable, or a live producer has not published it yet. */
 static bool resolve_head(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;

@@ -5,8 +5,9 @@
 #include "include/mpq.h"
 
 /* Returns true if the frame at the read position is not yet durable and no live producer will
- * publish or flush it. If `map` is false, the function maps no segment, and returns true if it
- * would need to map one to examine the frame. */
+ * publish or flush it, or if its header cannot be read. Always returns false under the policies
+ * `none` and `interval`, and if the queue is poisoned. If `map` is false, the function maps no
+ * segment, and returns true if it would need to map one to examine the frame. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
 /* Returns true if a reserve could return an item or an error, or has moves to perform. If `rescan`

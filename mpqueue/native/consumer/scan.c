@@ -2,7 +2,7 @@
  *
  * The scan visits each frame once, in sequence order, and skips gaps and settled items. It stops at
  * an unpublished frame if the producer is alive, and turns that frame into a gap if the producer is
- * dead. Therefore no new item can appear before one that was already delivered.
+ * dead. Therefore no new item can appear behind the read position.
  *
  * I1. The scan returns an item only if its header and body checksums are valid.
  * I2. Under the policies `sync` and `group`, it reads nothing above the durable watermark. */
@@ -73,8 +73,8 @@ static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result 
     return STEP_CONTINUE;
 }
 
-/* Handles a frame that may have a due time. Returns STEP_ITEM if the item is due. Otherwise delays
- * the item and lets the scan continue with the next frame. */
+/* Handles a frame that may have a due time. Passes an item that is due to step_due(). Otherwise
+ * delays the item and lets the scan continue with the next frame. */
 static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                               struct mpq_error *error)
 {

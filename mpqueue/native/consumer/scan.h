@@ -9,7 +9,10 @@
 /* Returns the position up to which the durability policy allows the consumer to read. */
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
-/* Advances the read position to the next item and describes that item in *out. */
+/* Advances the read position to the next deliverable item and describes that item in *out. The read
+ * position stays at that item until the caller creates its entry. Delayed items and repeated
+ * failures on the way are added to their heaps. Returns MPQ_EMPTY if no further item can be read
+ * yet, and MPQ_CORRUPT if the scan found corruption. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 
@@ -20,14 +23,15 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
 /* Scans the next item and adds it to the ready heap instead of delivering it. */
 mpq_status mpq_scan_ahead(struct mpq_consumer *consumer, struct mpq_error *error);
 
-/* Shows the read position to other processes. */
+/* Copies the read position and its seq to the control file, for other processes to see. */
 static inline void mpq_scan_publish(const struct mpq_consumer *consumer)
 {
     mpq_store(consumer->queue->control->read_seq, consumer->read_seq);
     mpq_store(consumer->queue->control->read_position, consumer->read_position);
 }
 
-/* Prefetches the segment's pages from `offset` on, but not beyond mpq_visible_limit(). */
+/* Prefetches a limited range of the segment's pages from `offset` on, but not beyond
+ * consumer->limit. Sets segment->read_ahead to the offset at which to call it again. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 
 #endif

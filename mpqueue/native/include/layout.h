@@ -7,7 +7,8 @@
  *   control    Shared memory: struct mpq_control and its tables. Recovery can rebuild it.
  *   cursor     The durable record of acks: two slots of MPQ_CURSOR_SLOT_BYTES.
  *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
- *   keys       Deduplication keys of settled items. It exists only if key_window is set.
+ *   keys       Deduplication keys of items below the window start. Only with key_window.
+ *   forward    The forwarder's state, which Python writes. Its layout is not defined here.
  *   corrupt/   Copies of corrupt data, kept for inspection.
  *   dead/      The dead-letter queue, which has this same layout.
  *
@@ -31,8 +32,9 @@
  *   epoch        A number that increases when recovery rebuilds the control file.
  *   poisoned     Rejecting puts because a flush failed.
  *
- * Checksums are XXH64. A frame's seed combines the queue's hash seed, the generation and the
- * file offset, so a frame is valid only in the place for which it was written. */
+ * Checksums are XXH64, except in the control file's tail and consumer records, which use a weighted
+ * sum. A frame's seed combines the queue's hash seed, the generation and the file offset, so a
+ * frame is valid only in the place for which it was written. */
 #ifndef MPQ_LAYOUT_H
 #define MPQ_LAYOUT_H
 
@@ -50,7 +52,7 @@
 
 /* ---- Offsets of byte-range locks, far beyond the end of the file ----------------------------- */
 
-#define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held while opening the queue */
+#define MPQ_BYTE_OPEN (1ULL << 61) /* in meta: the open lock, held to open, repair or destroy */
 #define MPQ_BYTE_CONSUMER ((1ULL << 61) + 1) /* in meta: held by the consumer */
 #define MPQ_BYTE_META ((1ULL << 61) + 2) /* in meta: held while a member writes the file */
 /* In meta: each member locks the byte at this offset plus its incarnation. */
@@ -94,13 +96,13 @@
 
 /* Frame flags. They are included in the header's checksum (header_hash). */
 #define MPQ_FLAG_PAD 0x0001u /* padding, which uses no sequence number and is skipped */
-#define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch with consecutive sequence numbers */
+#define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch of two or more consecutive frames */
 #define MPQ_FLAG_BATCH_FIRST 0x0004u /* first frame of a batch */
 #define MPQ_FLAG_BATCH_LAST 0x0008u /* last frame of a batch */
 #define MPQ_FLAG_DELAYED 0x0010u /* the extension contains MPQ_EXT_NOT_BEFORE */
 
 struct mpq_frame {
-    uint64_t state; /* MPQ_STATE(producer's incarnation, state code) */
+    uint64_t state; /* MPQ_STATE(producer's incarnation, state code), a mark or a hole */
     uint64_t seq; /* the item's sequence number; for padding, the next item's number */
     uint32_t length; /* body size in bytes; for padding, the extent minus 48 */
     uint16_t ext_length; /* size of the extension that precedes the body; a multiple of 8 */
@@ -381,7 +383,7 @@ struct mpq_cursor_slot {
     uint64_t durable_items; /* claimed items that a completed flush covered */
     uint64_t recoveries; /* lifetime count of rebuilds of the control file */
     uint64_t lost_segments;
-    uint64_t full_items; /* lifetime count of puts that found the queue full */
+    uint64_t full_items; /* lifetime count of puts that found the queue or the disk full */
     uint64_t dropped_items;
     uint64_t expired_leases;
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
@@ -489,10 +491,10 @@ struct mpq_window_word {
 };
 
 /* The attempts table has one word per item in the ack window, at index seq modulo window_items. It
- * applies to items without a mark. The low 16 bits count deliveries. The next 47 bits are a tag
- * that holds the low bits of the item's sequence number. If the tag belongs to another item, the
- * count is taken to be 0. The top bit means that the last attempt is confirmed: no other item can
- * have caused it to fail (see ack/attempts.c). */
+ * applies to items without a mark. The low 16 bits count the item's attempts. The next 47 bits are
+ * a tag that holds the low bits of the item's sequence number. If the tag belongs to another item,
+ * the count is taken to be 0. The top bit means that the last attempt is confirmed: no other item
+ * can have caused it to fail (see ack/attempts.c). */
 #define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
@@ -503,7 +505,8 @@ struct mpq_window_word {
 #define MPQ_ROLE_PRODUCER 1u
 #define MPQ_ROLE_CONSUMER 2u
 
-/* Process details and statistics of one member. Only that member increments the counters. */
+/* Process details and statistics of one member. Only that member updates the counters, except for
+ * flushed_bytes, which is updated by whichever member completes a flush. */
 struct mpq_member {
     _Atomic uint64_t incarnation; /* 0 if the entry is free; written after the other fields */
     _Atomic uint64_t pid;
@@ -517,7 +520,7 @@ struct mpq_member {
     _Atomic uint64_t joined_at; /* when the member joined, in ns since 1970 */
     _Atomic uint64_t enqueued_items;
     _Atomic uint64_t enqueued_bytes;
-    _Atomic uint64_t full; /* puts that found the queue full */
+    _Atomic uint64_t full; /* puts that found the queue or the disk full */
     _Atomic uint64_t waits; /* number of sleeps, other than for the header lock */
     _Atomic uint64_t lock_waits; /* number of sleeps for the header lock */
     _Atomic uint64_t lock_wait_max_ns;
@@ -573,7 +576,8 @@ struct mpq_control {
     _Atomic uint64_t oldest_generation;
     _Atomic uint64_t epoch_first_seq; /* first sequence number of this epoch */
     _Atomic uint64_t epoch_previous_seq; /* sequence number at which the recovered data ended */
-    /* Set if some member has no semaphore and waits for the header lock on a futex. */
+    /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
+     * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
     _Atomic uint64_t generation_mark; /* copy of meta's generation_mark; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
@@ -624,7 +628,7 @@ struct mpq_control {
      * or 0. */
     _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t cursor_writes;
-    _Atomic uint64_t unreclaimed; /* gauge: files whose removal failed and will be retried */
+    _Atomic uint64_t unreclaimed; /* gauge: segments left to reclaim after a failed removal */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
@@ -671,7 +675,8 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
-    /* No frame at or after this position has a due time. Each delayed put advances the position. */
+    /* No frame at or after this position has a due time. A delayed put or a delayed retry moves
+     * this position past its frame if necessary. */
     _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */

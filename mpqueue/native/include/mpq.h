@@ -3,8 +3,9 @@
  * Terms:
  *   try call: A call that does not sleep, so a binding can make it while holding the GIL. If it
  *     would have to wait, it changes nothing and returns a status such as MPQ_AGAIN.
- *   blocking call: A call that takes a struct mpq_call. It sleeps at most 100 ms at a time and
- *     runs the `check` callback between sleeps, with no locks held.
+ *   blocking call: A call that takes a struct mpq_call. It divides a wait into short sleeps,
+ *     normally of at most 100 ms, and runs the `check` callback between them with no locks held.
+ *     Neither the deadline nor the callback can interrupt disk I/O.
  *   seq: The sequence number of an item.
  *   frame: The stored form of an item, consisting of a header, an extension and a body.
  *   extension: Optional metadata entries, such as user headers or a due time.
@@ -14,8 +15,8 @@
  *   token: Identifies one delivery of an item. It becomes stale when that delivery ends.
  *   cursor: The file that stores acks.
  *
- * Calls are thread-safe unless noted otherwise. A call that fails fills *error if it is not
- * NULL. */
+ * Calls are thread-safe unless noted otherwise. A call that fails fills *error if `error` is not
+ * NULL. Statuses below MPQ_FULL are not failures, and may leave *error unchanged. */
 #ifndef MPQ_H
 #define MPQ_H
 
@@ -37,8 +38,8 @@ typedef enum mpq_status {
     MPQ_AGAIN = 1, /* a try call would have to wait; use the blocking call */
     MPQ_FLUSH = 2, /* the item is published; call mpq_put_flush with the ticket */
     MPQ_EMPTY = 3, /* no item is ready */
-    MPQ_TIMEOUT = 4, /* the call's deadline passed; nothing changed */
-    MPQ_INTERRUPTED = 5, /* the caller's check() callback ended the wait; nothing changed */
+    MPQ_TIMEOUT = 4, /* the call's deadline passed during a wait */
+    MPQ_INTERRUPTED = 5, /* the caller's check() callback ended a wait */
     MPQ_FULL = 10, /* the queue is full; error->reason names the limit (MPQ_FULL_*) */
     MPQ_CLOSED = 11,
     MPQ_SEALED = 12,
@@ -55,7 +56,9 @@ typedef enum mpq_status {
     MPQ_FORMAT = 23, /* the format is too new or the files are corrupt; nothing changed */
     MPQ_MISMATCH = 24, /* a requested option conflicts with the stored one */
     MPQ_FILESYSTEM = 25, /* the filesystem is not supported; error->message names its type */
-    MPQ_LOCK_TIMEOUT = 26, /* the wait for the header lock timed out; error->pid is its holder */
+    /* The wait timed out because process error->pid holds the header lock or is still putting an
+     * item with the same deduplication key. */
+    MPQ_LOCK_TIMEOUT = 26,
     MPQ_ATTACHED = 27, /* exclusive access is required, but error->pid has the queue open */
     MPQ_FORKED = 28, /* a forked child used its parent's consumer or batch */
     MPQ_INVALID = 29, /* bad argument */
@@ -80,7 +83,8 @@ struct mpq_error {
 };
 
 struct mpq_call {
-    /* Absolute CLOCK_MONOTONIC time; 0 never waits, UINT64_MAX waits forever. */
+    /* The deadline, as an absolute CLOCK_MONOTONIC time. 0 is a deadline that has already passed,
+     * and UINT64_MAX means no deadline. Some waits continue briefly after it (see MPQ_GRACE_NS). */
     uint64_t deadline_ns;
     /* An optional callback run between sleeps. A nonzero result causes MPQ_INTERRUPTED. */
     int (*check)(void *arg);
@@ -158,8 +162,8 @@ void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64
  * The string is valid until mpq_free. */
 const char *mpq_semaphore_name(const struct mpq_queue *queue);
 
-/* Flushes this handle's items unless the queue is poisoned, closes its consumer, waits for calls
- * in other threads, and unmaps the files. Segments that are still referenced stay mapped. The
+/* Closes the handle's consumer, waits for calls in other threads, flushes the handle's items unless
+ * the queue is poisoned, and unmaps the files. Segments that are still referenced stay mapped. The
  * handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 /* Prepares an open handle for process exit, when the timer thread of the "interval" durability
@@ -176,8 +180,9 @@ void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
 MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
                                                 struct mpq_options *options,
                                                 struct mpq_error *error);
-/* Durably changes the given options for all processes. Returns MPQ_INVALID for options that are
- * fixed at creation: segment_size, max_members, key_window, mode and codec. */
+/* Durably changes the given options for all processes. Setting a durability policy other than
+ * `none` also flushes the queue. Returns MPQ_INVALID for options that are fixed at creation:
+ * segment_size, max_members, key_window, mode and codec. */
 MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
                                        const struct mpq_options *options,
                                        const struct mpq_call *call, struct mpq_error *error);
@@ -209,17 +214,19 @@ MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
 /* Durably seals the queue, so that puts return MPQ_SEALED in every process. `undo` unseals it. */
 MPQ_CHECKED mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
                                 struct mpq_error *error);
-/* Shuts down this handle: its puts return MPQ_SEALED, and its calls that are waiting are woken. The
- * handle's consumer gets MPQ_SEALED once the queue is drained, or immediately if `at_once` is set.
- * No items are removed. The handle stays shut down in a forked child. */
+/* Shuts down this handle: its puts return MPQ_SEALED, and its calls that are waiting for space or
+ * for items are woken. The handle's consumer gets MPQ_SEALED once the queue is drained, or
+ * immediately if `at_once` is set. No items are removed. The handle stays shut down in a forked
+ * child. */
 MPQ_CHECKED mpq_status mpq_shutdown(struct mpq_queue *queue, bool at_once,
                                     const struct mpq_call *call, struct mpq_error *error);
 bool mpq_is_shut_down(const struct mpq_queue *queue);
-/* Returns true if a producer has waited for space since space was last freed. The result is only a
- * hint, because the producer may have stopped waiting. */
+/* Returns true if a blocking put in any process has recently found the queue full. The result is
+ * only a hint, because the producer may have stopped waiting. */
 bool mpq_producer_blocked(const struct mpq_queue *queue);
-/* Removes the queue's own files, and the directory if it is then empty. Returns MPQ_ATTACHED and
- * removes nothing if any handle is open. Stores the semaphore's name for the caller to unlink. */
+/* Removes the queue's own files, including its dead-letter queue and the data saved in corrupt/,
+ * and then removes the directory if it is empty. Returns MPQ_ATTACHED and removes nothing if any
+ * handle is open. Stores the semaphore's name for the caller to unlink. */
 MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
                                    char semaphore_name[48], struct mpq_error *error);
 
@@ -228,9 +235,10 @@ struct mpq_repair_report {
     uint64_t quarantined; /* number of corrupt files or byte ranges saved in corrupt/ */
     uint32_t cleared_poison, rebuilt;
 };
-/* Runs full crash recovery and verifies every body. Corrupt data is saved in corrupt/ and counted
- * as lost. Later readers do not encounter that data or count it again. Returns MPQ_ATTACHED if any
- * handle is open. With `dry_run`, only fills the report. `io` may be NULL. */
+/* Runs full crash recovery and verifies every body, first in the dead-letter queue and then in the
+ * queue itself. The report covers both. Corrupt data is saved in corrupt/ and counted as lost.
+ * Later readers do not encounter that data or count it again. Returns MPQ_ATTACHED if any handle is
+ * open. With `dry_run`, only fills the report. `io` may be NULL. */
 MPQ_CHECKED mpq_status mpq_repair_queue(const char *path, const struct mpq_io *io, bool dry_run,
                                         const struct mpq_call *call,
                                         struct mpq_repair_report *report, struct mpq_error *error);
@@ -246,11 +254,14 @@ struct mpq_item_in {
     uint64_t enqueued_at; /* wall-clock time of the original put in ns, or 0 for now */
 };
 
-/* Puts one item without waiting. Only the first two results change the queue.
+/* Puts one item without waiting. Only the first two results add an item.
  *   MPQ_OK     The item is published, and the durability policy requires no flush now.
- *   MPQ_FLUSH  The item is published. Call mpq_put_flush before reporting success.
- *   MPQ_AGAIN  The header lock is busy or a segment must be prepared. Call mpq_put.
- *   MPQ_FULL   The queue is full. */
+ *   MPQ_FLUSH  The item is published, but a flush is needed or the next segment should be prepared.
+ *              Call mpq_put_flush before reporting success.
+ *   MPQ_AGAIN  The put needs a step that can block, such as waiting for the header lock or
+ *              preparing a segment. Call mpq_put.
+ *   MPQ_FULL   The queue is full.
+ * Any other status is an error, such as MPQ_SEALED or MPQ_TOO_LARGE. */
 MPQ_CHECKED mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item,
                                    uint64_t *seq, uint64_t *ticket, struct mpq_error *error);
 /* The blocking form of mpq_put_try. At the deadline it returns MPQ_FULL, or MPQ_LOCK_TIMEOUT if
@@ -259,8 +270,9 @@ MPQ_CHECKED mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in
                                const struct mpq_call *call, uint64_t *seq, uint64_t *ticket,
                                struct mpq_error *error);
 /* Atomically puts `count` items with consecutive seqs. They are published in reverse order, so
- * the consumer sees all or none. Returns MPQ_TOO_LARGE if the batch exceeds 4,096 items, half a
- * segment, capacity or max_bytes. */
+ * the consumer sees all or none. Returns MPQ_TOO_LARGE if an item exceeds max_item, or if the batch
+ * exceeds 4,096 items, capacity or max_bytes. A batch of two or more items must also fit in half a
+ * segment. */
 MPQ_CHECKED mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
                                          uint32_t count, uint64_t *first_seq, uint64_t *ticket,
                                          struct mpq_error *error);
@@ -303,20 +315,22 @@ MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_
                                             struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
 /* Like mpq_put_batch, but skips items whose deduplication key is among the last key_window keys
- * that the queue accepted. Checking the keys and claiming the frames is one atomic step. A
- * duplicate gets the original item's seq, and causes MPQ_FLUSH if the original is not durable yet.
- * If another producer is writing an item with the same key, the call waits for that producer and
- * may return MPQ_LOCK_TIMEOUT. If `call` is NULL, the call returns instead of waiting. */
+ * that the queue accepted, or occurs earlier in the batch. Checking the keys and claiming the
+ * frames is one atomic step. A duplicate gets the original item's seq, and causes MPQ_FLUSH if the
+ * durability policy still requires a flush of the original. If another producer is writing an item
+ * with the same key, the call waits for that producer and may return MPQ_LOCK_TIMEOUT. If `call` is
+ * NULL, the call returns instead of waiting. */
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
-/* Returns how many items from the start of `items` fit in one atomic batch. The result is at least
- * 1, even if the first item is too large. */
+/* Returns how many items from the start of `items` fit in one atomic batch. Only the limits on the
+ * size of a batch are considered, not the space that is currently free. The result is at least 1,
+ * even if the first item is too large. */
 uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count);
 
-/* Waits until a flush numbered `ticket` or later completes, and performs it if no other member
- * is flushing. After MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published
- * but may not be durable.
+/* Waits until a flush numbered `ticket` or later completes, and runs that flush itself if
+ * necessary. A ticket of 0 needs no flush. The call may then prepare the next segment. After
+ * MPQ_INTERRUPTED, MPQ_FLUSH_FAILED or MPQ_POISONED, the item is published but may not be durable.
  *
  * If another thread is closing the handle, this function waits for the final flush of that close
  * instead. The deadline applies only to that wait. A signal handler that interrupted a call on the
@@ -338,7 +352,7 @@ struct mpq_item {
     uint64_t origin_seq; /* the original seq; differs from `seq` after a move to the tail */
     uint64_t enqueued_at; /* time of the put, in ns since 1970 */
     uint64_t token; /* identifies this delivery; pass it to mpq_ack or mpq_nack */
-    uint32_t attempts; /* number of deliveries, including this one */
+    uint32_t attempts; /* number of earlier attempts, plus 1 for this delivery */
     uint32_t length;
     const uint8_t *body; /* points into `segment`, or into the caller's mpq_buffer */
     const uint8_t *ext; /* ext_length bytes */
@@ -361,7 +375,8 @@ struct mpq_buffer {
  * deadline. A handle can have only one consumer. */
 MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_consumer **consumer, struct mpq_error *error);
-/* Persists acks and releases the role. Items in flight become ready again. Idempotent. */
+/* Makes the acks durable, unless the queue is poisoned, and releases the consumer role. Items in
+ * flight become ready again. Idempotent. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
 /* Moves a pending MPQ_CORRUPT error, which the next reserve would have returned, into *error.
@@ -375,7 +390,8 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
  *   MPQ_OK       *item is filled.
  *   MPQ_EMPTY    No item is ready.
  *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
- *   MPQ_SEALED   The queue is sealed and every item is settled.
+ *   MPQ_SEALED   Every item is settled, and the queue is sealed or this handle was shut down.
+ *                After a shutdown with `at_once`, unsettled items may remain.
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
@@ -418,16 +434,18 @@ struct mpq_run {
     struct mpq_segment *segment; /* one reference, owned by the caller */
 };
 /* Reserves up to run->wanted adjacent items whose bodies are run->length bytes long. Returns MPQ_OK
- * if at least one item was reserved, and otherwise leaves run->segment NULL. Returns MPQ_INVALID
- * without reserving if the next item has a different length. */
+ * if at least one item was reserved, and otherwise leaves run->segment NULL. The run ends before
+ * any item that has a different length or is not adjacent. If the first item has a different
+ * length, the result is MPQ_INVALID. */
 MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq_run *run,
                                        struct mpq_error *error);
 /* Sets whether a reserved item is prefetched, which means that the application has not received it
- * yet. mpq_ack_up_to does not ack a prefetched item. Clearing the flag restarts the item's lease.
- * Returns false if the delivery has ended. */
+ * yet. mpq_ack_up_to does not ack a prefetched item. Setting the flag cancels the item's lease, and
+ * clearing it starts a new lease. Returns false if the delivery has ended. */
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
-/* Returns whether the queue has a lease_timeout. The consumer must be open. */
+/* Returns whether the queue has a lease_timeout, even if mpq_supervise or mpq_keep_order has turned
+ * off leases for this consumer. The consumer must be open. */
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
 /* Declares that the caller supervises the processing of each item. Later deliveries have no lease.
  * They count as attempts only when mpq_count_attempt is called for them, so if the consumer dies,
@@ -450,9 +468,10 @@ MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t
  * and every remaining item is in flight. */
 MPQ_CHECKED mpq_status mpq_consumer_at_end(struct mpq_consumer *consumer, bool *at_end,
                                            struct mpq_error *error);
-/* Performs the work that mpq_reserve_try could not do without waiting, and then sleeps for at most
- * 100 ms until an item may be ready. Returns MPQ_OK if the caller should retry, or MPQ_TIMEOUT
- * after the deadline. */
+/* Performs work that mpq_reserve_try could not do without blocking, such as moving dead letters or
+ * compaction. If there is no such work, sleeps until an item may be ready. The sleep lasts at most
+ * 100 ms, or 500 ms if another thread is already waiting. Returns MPQ_OK if the caller should
+ * retry, or MPQ_TIMEOUT after the deadline. */
 MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const struct mpq_call *call,
                                         struct mpq_error *error);
 /* Sets *fd to a descriptor that is readable whenever a reserve might return an item or an error.
@@ -462,11 +481,13 @@ MPQ_CHECKED mpq_status mpq_reserve_wait(struct mpq_consumer *consumer, const str
  * the descriptor. */
 MPQ_CHECKED mpq_status mpq_consumer_fd(struct mpq_consumer *consumer, int *fd,
                                        struct mpq_error *error);
-/* Reads the next ready item without reserving it. Corrupt data that this call encounters is not
- * counted as lost. */
+/* Reads the next ready item without reserving it. If the call encounters corrupt data, it returns
+ * MPQ_CORRUPT, but leaves it to a later reserve to skip the data and count the loss. */
 MPQ_CHECKED mpq_status mpq_consumer_peek(struct mpq_consumer *consumer, struct mpq_item *item,
                                          struct mpq_error *error);
-/* Reads up to `count` ready items in delivery order without reserving them. */
+/* Reads up to `count` ready items in delivery order without reserving them, and sets *found to
+ * their number. Corrupt items and items that will be dead-lettered are omitted. Returns MPQ_OK even
+ * if no item is found. */
 MPQ_CHECKED mpq_status mpq_peek_many(struct mpq_consumer *consumer, struct mpq_item *items,
                                      uint32_t count, uint32_t *found, struct mpq_error *error);
 void mpq_segment_release(struct mpq_segment *segment);
@@ -497,7 +518,8 @@ MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, uint32_t *bad,
                                     struct mpq_error *error);
-/* Acks all items in flight below `seq`. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items
+/* Acks the items in flight below `seq`, except those that are prefetched or whose lease has
+ * expired, and sets *acked to their number. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items
  * delivered so far. */
 MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
                                      struct mpq_error *error);
@@ -505,13 +527,15 @@ MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq
 bool mpq_ack_needs_sync(struct mpq_consumer *consumer);
 /* Writes and syncs the cursor, which makes all acks so far durable. */
 MPQ_CHECKED mpq_status mpq_consumer_sync(struct mpq_consumer *consumer, struct mpq_error *error);
-/* Makes the item ready again immediately, in its original position. */
+/* Ends a delivery as a failed attempt and makes the item ready again without a delay. The item
+ * keeps its seq, but after repeated failures other items may be delivered first (see
+ * ack/fairness.c). An item that has reached max_attempts is dead-lettered later instead. */
 MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                 struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
- * additional space. The delay is as durable as an ack. No delay applies once max_attempts is
- * reached. If `count_attempt` is false, the delivery does not count as an attempt. Blocks only
- * under the durability policy `sync`. */
+ * additional space. The delay is as durable as an ack. If `count_attempt` is false, the delivery
+ * does not count as an attempt. If it is true and the item has reached max_attempts, the item is
+ * not delayed. Blocks only under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         bool count_attempt, uint64_t ns, struct mpq_error *error);
 /* Why a delivery ended without an ack. */
@@ -520,27 +544,34 @@ enum mpq_nack_cause {
     MPQ_CAUSE_ITEM, /* Processing this item failed. */
     MPQ_CAUSE_UNKNOWN /* Processing failed, but another item in flight may be responsible. */
 };
-/* Nacks an item and, if it failed, delays it by the queue's backoff. This never waits for the disk,
- * so it can be called from a finalizer or for a whole batch. */
+/* Nacks an item and delays it by the queue's backoff, unless `cause` is MPQ_CAUSE_NONE or the item
+ * has reached max_attempts. This never waits for the disk, so it can be called from a finalizer or
+ * for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
-/* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. */
+/* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
+ * backoff_jitter is set, each call shortens the backoff by a new random amount. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
-/* Moves the item to the tail with its id and attempts, ignoring capacity and max_bytes. After
- * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
+/* Moves the item to the tail, ignoring capacity and max_bytes. The item keeps its id and its
+ * attempts, except that it always gets at least one more attempt. After MPQ_FULL (no free segment)
+ * or MPQ_NO_SPACE, the item is still in flight. May block. */
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
-/* Sets *ns to the time until the next item is ready: 0 if an item is ready now, or UINT64_MAX if no
- * item is ready or delayed. Fails with the same statuses as mpq_consumer_peek. */
+/* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
+ * reserve has other work to do, such as skipping corrupt data. It is UINT64_MAX if the consumer has
+ * no deadline to wait for, such as the end of a delay. Returns the status of mpq_consumer_peek,
+ * except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
-/* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. */
+/* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns
+ * MPQ_STALE if the delivery has ended or its lease has already expired. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
-/* Returns whether the delivery is neither settled nor expired. The consumer must be open. */
+/* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
+ * ended, and its lease has not expired. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns false if mpq_record_failure would ignore failure descriptions, so that the caller can
  * avoid the cost of formatting one. */
@@ -561,7 +592,7 @@ MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t s
  *
  * The first *moved items (at least one) are durably copied as one batch and then acked. Call
  * again for the rest. After an error all items stay in flight, except that MPQ_CORRUPT means the
- * first was counted as lost. */
+ * first was counted as lost. If the flush fails, the copies may nevertheless be in `to`. */
 MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs,
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
@@ -571,7 +602,8 @@ MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t
  * attempt. */
 MPQ_CHECKED mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         struct mpq_error *error);
-/* Nacks all items in flight. Their tokens become stale. */
+/* Nacks all items in flight without a delay, and sets *items and *bytes to their number and total
+ * extent. Their tokens become stale. */
 MPQ_CHECKED mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *bytes,
                                   struct mpq_error *error);
 /* Discards the next ready item and counts it as skipped. The statuses match mpq_reserve_try. */
@@ -614,7 +646,9 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];
     uint64_t full, waits, lock_waits, lock_wait_max_ns, takeovers;
     uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
-    uint64_t members, members_alive; /* excludes handles that do not fit in the member table */
+    /* The entries in the member table, and those whose handle is still open. Handles that do not
+     * fit in the table are not counted. */
+    uint64_t members, members_alive;
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
     uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
     uint64_t recoveries, recovered_at_most;
@@ -630,7 +664,9 @@ MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct m
                                          struct mpq_error *error);
 void mpq_stats_get(struct mpq_queue *queue, struct mpq_stats *stats);
 uint64_t mpq_depth(struct mpq_queue *queue);
-/* Returns MPQ_REMOVED if the directory or meta file was deleted or replaced since opening. */
+/* Returns MPQ_REMOVED if the directory, the meta file or the control file was deleted or replaced
+ * since opening. Also fails if the control file was truncated or its identity was overwritten.
+ * Segment files are not checked. */
 MPQ_CHECKED mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *error);
 /* Returns MPQ_REMOVED if the control file was truncated, or MPQ_INTERNAL if it was overwritten.
  * In both cases, statistics and options read before this call are invalid. */
@@ -644,7 +680,9 @@ struct mpq_member_info {
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to `max` entries and returns the total number of members, which may be larger. */
+/* Fills up to `max` entries and returns the total number of members, which may be larger. Members
+ * that died without closing are included. Closed handles, and handles that do not fit in the member
+ * table, are not. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);
 
 /* Events that the binding should log as warnings. */

@@ -1,8 +1,8 @@
 /* disk_usage.c - Measure the size of a queue's files by listing its directory.
  *
  * Adding up the segments that the control file lists is not sufficient, because a process that dies
- * while preparing a segment leaves an unlisted file. corrupt/, dead/ and unrelated files are not
- * counted.
+ * while preparing a segment leaves an unlisted file. corrupt/, dead/, the forwarder's state and
+ * unrelated files are not counted.
  *
  * I1. The measurement only reads the directory. It changes neither files nor shared memory. */
 #include "log/disk_usage.h"

@@ -1,11 +1,13 @@
 /* flush.c - Flush published frames to disk. All durability policies use the same procedure.
  *
  * By default, an item survives a power cut once its put has returned, because the put waits here
- * until the item is on disk. If a flush fails, the caller gets an error instead of silent data
- * loss, and puts are refused in every process until the queue is recovered.
+ * until the item is on disk. If a flush fails, the caller gets an error. If the write to disk
+ * itself failed, the queue is also poisoned: puts are refused in every process until the queue is
+ * recovered.
  *
  * A flush takes the next flush number, takes a snapshot of the tail, and calls msync from the
- * durable watermark to that tail. It then raises flush_done and the watermark and wakes waiters.
+ * durable watermark to that tail. It then raises flush_done, advances the watermark to that tail or
+ * to the first unpublished claim before it, and wakes waiters.
  *
  * A ticket is the number of the next flush, read after a put has published its frames. Any flush
  * with at least that number covers the put. The leader is the member that flushes on behalf of
@@ -102,7 +104,9 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
     return true;
 }
 
-/* Scans one segment from *position toward the tail and counts the unpublished frames. */
+/* Scans one segment from *position toward the tail, counts the unpublished frames, and advances
+ * *position past the scanned range. Claims of dead producers become gaps until the scan meets a
+ * live producer's claim. That claim sets snap->complete and clears *contiguous. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)

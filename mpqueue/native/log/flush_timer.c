@@ -92,8 +92,8 @@ static void timer_join(struct mpq_flush_timer *timer)
 }
 
 /* Arranges for the timer thread to flush all items published so far, starting the thread if
- * necessary. Returns false if the timer is disabled or cannot start. The caller holds
- * queue->mutex. */
+ * necessary. Returns false if the timer is disabled, its thread cannot start, or SIGTERM has
+ * arrived. The caller holds queue->mutex. */
 static bool timer_arm(struct mpq_queue *queue)
 {
     MPQ_ASSERT_QUEUE_LOCKED(queue);

@@ -9,7 +9,8 @@
  * holds queue->mutex. */
 bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items);
 
-/* Returns true if the policy is interval and any process has put items that need a flush. */
+/* Returns true if the policy is interval, the queue is not poisoned, and any process has put items
+ * that are not flushed yet. */
 bool mpq_interval_unsynced(const struct mpq_queue *queue);
 
 /* Flushes if the time or item limit of the interval policy is exceeded. The consumer calls this,
@@ -20,7 +21,7 @@ void mpq_flush_if_due(struct mpq_queue *queue);
  * if the policy is not interval. */
 uint64_t mpq_interval_check_ns(struct mpq_queue *queue);
 
-/* Starts the timer thread of a newly opened handle if the queue has items that need a flush. */
+/* Starts the timer thread of a newly opened handle if mpq_interval_unsynced() is true. */
 void mpq_interval_open(struct mpq_queue *queue);
 
 /* Stops the timer permanently and waits for its thread. */

@@ -39,8 +39,9 @@ static MPQ_INLINE void mpq_prefetch_frame(const uint8_t *at)
 }
 
 /* The fast path for reading a frame header into *header. Returns true if the frame has sequence
- * number `seq` and a valid header, is published and not delayed, and does not extend past `end`. If
- * the result is false, use mpq_frame_read to classify the frame. */
+ * number `seq` and a valid header, is in state MPQ_READY, and does not extend past `end`. Padding,
+ * delayed items and frames with a mark do not qualify. The body is not verified. If the result is
+ * false, use mpq_frame_read to classify the frame. */
 static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                                            const struct mpq_segment *segment, uint64_t offset,
                                            uint64_t end, uint64_t seq, struct mpq_frame *header)
@@ -73,7 +74,7 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
 }
 
 /* Returns the state code, correcting a single-bit error, or 0xFF if the code is invalid. The result
- * for a mark is MPQ_READY. */
+ * for a mark is MPQ_READY, and the result for MPQ_HOLE is 0xFF. */
 unsigned mpq_state_decode(uint64_t state);
 
 /* Reads and verifies the header at `offset`. A sequence number below `min_seq` counts as
@@ -103,7 +104,9 @@ struct mpq_frame_iter {
 /* Returns an iterator over the frames below `position`, which must not precede the segment. */
 struct mpq_frame_iter mpq_frames_below(const struct mpq_segment *segment, uint64_t position);
 
-/* Advances to the next frame, skipping padding and corrupt data. Returns false at the end. */
+/* Advances to the next frame with a valid header, skipping padding, holes and corrupt headers. The
+ * frame may be a gap or an unpublished claim, and its body may be corrupt. Returns false at the
+ * end. */
 bool mpq_frame_next(const struct mpq_queue *queue, struct mpq_frame_iter *iter);
 
 /* The two steps of mpq_frame_search. mpq_frame_next_candidate is a cheap filter that returns the

@@ -1,6 +1,8 @@
 /* quarantine.c - Save corrupt data in corrupt/ before it is skipped.
  *
- * I1. The directory's size is limited. The oldest files are deleted to make space for new ones.
+ * I1. Before a byte range is saved, the oldest files are deleted to keep the directory within
+ *     SAVED_FILES_MAX and SAVED_BYTES_MAX. Moving a whole segment file into the directory (see
+ *     segment_check.c) does not check these limits.
  * I2. Only files with names that mpqueue generates are counted, written or deleted. Symbolic
  *     links are never followed. */
 #include "log/quarantine.h"

@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Copies the segment's bytes [from, to) into corrupt/. A failure only increments
- * corrupt_skipped. */
+/* Copies the segment's bytes [from, to) into corrupt/. Older files there may be deleted to make
+ * space. If the range is larger than 64 MiB or cannot be saved, no error is reported, and
+ * corrupt_skipped is incremented. */
 void mpq_quarantine(struct mpq_queue *queue, const struct mpq_segment *segment, uint64_t from,
                     uint64_t to);
 

@@ -324,8 +324,8 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
     return MPQ_OK;
 }
 
-/* Returns the offset of the tail in a segment, or UINT64_MAX if the tail has passed the segment or
- * is not known yet. */
+/* Returns the offset of the tail in a segment. Returns 0 if the tail has not reached the segment,
+ * or UINT64_MAX if the tail has passed the segment or is not known yet. */
 static uint64_t used_bytes(const struct mpq_queue *queue, uint64_t generation)
 {
     const uint64_t tail = queue->incarnation != 0 ? mpq_tail_position(queue->control) : UINT64_MAX;

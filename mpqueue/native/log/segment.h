@@ -6,7 +6,9 @@
 
 #include "shm/handle.h"
 
-#define MPQ_RING_CORRUPT 1ULL /* flag in mpq_ring_entry.bytes that prevents reuse of the file */
+/* A flag in mpq_ring_entry.bytes, which means that the segment's file is corrupt and must not be
+ * reused. */
+#define MPQ_RING_CORRUPT 1ULL
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
 bool mpq_segment_parse_name(const char *name, uint64_t *generation);
@@ -46,7 +48,8 @@ bool mpq_roll_read(const struct mpq_queue *queue, const struct mpq_segment *segm
  * valid roll record. */
 bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment);
 
-/* Stores trimmed_bytes in the roll record. Returns false if the record is unreadable. */
+/* Stores trimmed_bytes in the roll record without syncing it. Returns false if the segment has no
+ * valid roll record. */
 bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
 
 /* Returns true if the segment's file has fewer disk blocks than its size requires. */
@@ -56,8 +59,10 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
  * because reading a hole through a mapping can raise SIGBUS. */
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
 
-/* Ensures that the segment is ready for use. This can block, so the caller must hold no locks.
- * Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no further segment. */
+/* Ensures that the segment is ready for use, preparing a file of `bytes` bytes if necessary. A
+ * segment that was already prepared keeps its size, which may be smaller. This can block, so the
+ * caller must hold no locks. Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no
+ * further segment. */
 mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                                const struct mpq_call *call, struct mpq_error *error);
 

@@ -7,7 +7,8 @@
 
 enum mpq_intact { MPQ_INTACT_NO, MPQ_INTACT_YES, MPQ_INTACT_UNKNOWN };
 
-/* Checks that the segment is a regular file with a valid header and its original size. */
+/* Checks that the segment is a regular file with a valid header and its original size. Returns
+ * MPQ_INTACT_UNKNOWN if the file is missing or cannot be read. */
 enum mpq_intact mpq_segment_intact(struct mpq_queue *queue, uint64_t generation);
 
 /* Moves the segment file to corrupt/, or deletes it if its size is zero. Returns true if no file

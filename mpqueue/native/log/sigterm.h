@@ -4,8 +4,9 @@
 
 #include <stdbool.h>
 
-/* Keeps SIGTERM from killing the process until the matching mpq_sigterm_release() is called or a
- * timeout expires. */
+/* Postpones the default action of SIGTERM until every hold is released with mpq_sigterm_release(),
+ * but for at most about 500 ms after the signal arrives. A hold has no effect if the application
+ * handles or ignores SIGTERM. */
 void mpq_sigterm_hold(void);
 void mpq_sigterm_release(void);
 

@@ -13,7 +13,8 @@
  * I2. Within an epoch, sequence numbers are consecutive and never reused.
  * I3. Only the claiming producer changes a frame from CLAIMED to READY. Other members change it
  *     to GAP only after that producer has died.
- * I4. Limits are exact, because they are checked under the lock that advances the tail.
+ * I4. capacity and max_bytes are exact for puts, because they are checked under the lock that
+ *     advances the tail.
  *
  * Model: tests/models/spin/claim.pml. */
 #include "producer/claim.h"
@@ -217,10 +218,11 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. If no
- * segment is in use, the new one is small, so that a queue with few items takes little disk space.
- * A small segment counts as a whole one toward max_segments, so it is used only if max_segments is
- * at least SMALL_SEGMENT_MIN_RING. */
+/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. The
+ * size is normally segment_size, or more if the frames need it. If no segment is in use and the
+ * frames fit, the new one is small, so that a queue with few items takes little disk space. A small
+ * segment counts as a whole one toward max_segments, so it is used only if max_segments is at least
+ * SMALL_SEGMENT_MIN_RING. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -235,7 +237,8 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
 
 /* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,
  * terminated by 0. Returns MPQ_AGAIN if claim->need_generation must first be prepared
- * (MPQ_NEED_SEGMENT) or mapped (MPQ_NEED_NOTHING). */
+ * (MPQ_NEED_SEGMENT) or mapped (MPQ_NEED_NOTHING), or if the next ROLL_MAX segments are all too
+ * small (MPQ_NEED_LOCK). */
 static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
                                            const struct mpq_tail_snapshot *tail, uint64_t bytes,
                                            struct mpq_claim *claim,

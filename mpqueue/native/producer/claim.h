@@ -22,7 +22,9 @@ enum mpq_need {
 enum mpq_claim_kind {
     MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
     MPQ_CLAIM_ROLL, /* Only move the tail to where the items would go, and return MPQ_EMPTY. */
-    MPQ_CLAIM_COPY /* a copy of a queued item, which may use the spare segments */
+    /* A copy of a queued item. It may use the spare segments, and it ignores capacity, max_bytes,
+     * max_item, sealing and shutdown. */
+    MPQ_CLAIM_COPY
 };
 
 struct mpq_claim {
@@ -46,7 +48,8 @@ mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, u
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);
 
-/* Prefaults the pages after a claim for later puts. The caller must not hold the header lock. */
+/* Prefaults the pages after a claim for later puts. Does nothing under the policies `sync` and
+ * `group`, or after a large body. The caller must not hold the header lock. */
 void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim);
 void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_claim *claim);

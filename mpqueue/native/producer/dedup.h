@@ -7,7 +7,9 @@
 #include "producer/claim.h"
 
 /* Looks up the batch's deduplication keys. The caller holds the header lock. Returns MPQ_OK if none
- * of dedup->new_items is a duplicate, and otherwise MPQ_AGAIN with claim->need set. */
+ * of dedup->new_items is a duplicate. Otherwise returns MPQ_AGAIN, with claim->need set to
+ * MPQ_NEED_SMALLER_BATCH if duplicates were removed from new_items, or to MPQ_NEED_DEDUP_WAIT if
+ * another put of the same key may be unfinished. */
 mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim);
 
 /* Adds the deduplication keys of a claim to the table. Call this under the header lock, after
@@ -21,7 +23,8 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
 
 /* Waits for another put with the same deduplication key, after a claim has reported
  * MPQ_NEED_DEDUP_WAIT. Maps that put's frame and sleeps briefly if a live producer is still writing
- * it. The caller holds no locks, and retries its claim afterward. */
+ * it. If the producer has died, turns its claim into gaps. The caller holds no locks, and retries
+ * its claim after MPQ_OK. Returns MPQ_LOCK_TIMEOUT if the wait times out. */
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 

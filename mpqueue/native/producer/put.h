@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Appends copies of queued items, without waiting for free space. After MPQ_OK the copies are
- * durable, unless the durability policy is none. */
+/* Appends copies of queued items, even if the queue is sealed or has reached capacity or max_bytes.
+ * If no segment is available, returns MPQ_FULL or MPQ_NO_SPACE instead of waiting. After MPQ_OK the
+ * copies are durable, unless the durability policy is none. */
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                           struct mpq_error *error);
 

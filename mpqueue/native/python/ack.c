@@ -1,5 +1,4 @@
-/* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind, checkpoint and requeue,
- * and Item._count_attempt.
+/* ack.c - The Consumer methods ack, ack_many, ack_up_to, rewind, checkpoint and requeue.
  *
  * I1. ack_many acks nothing unless every item was delivered by this consumer. */
 #include "python/module.h"

@@ -3,7 +3,8 @@
  * A run is a series of equal-length items that are adjacent in one segment. This file handles
  * only bytes. NumPy support is in mpqueue/_core/arrays.py.
  *
- * I1. If reserved items cannot be returned to the Python caller, they are nacked. */
+ * I1. If reserved items cannot be returned to the Python caller, they are released to the queue
+ *     without counting an attempt. */
 #include "python/module.h"
 
 /* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */

@@ -176,8 +176,8 @@ static PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize
         Py_CLEAR(item); /* an undecodable item must not be acked */
     if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
         return item;
-    /* Syncing the ack failed or a signal handler raised. The item is already acked, so attach it to
-     * the exception, where the caller can still retrieve it. */
+    /* The ack or its sync failed, or a signal handler raised. The item may be acked, so attach it
+     * to the exception, where the caller can still retrieve it. */
     PyObject *type, *value, *traceback;
     PyErr_Fetch(&type, &value, &traceback);
     PyErr_NormalizeException(&type, &value, &traceback);
@@ -534,7 +534,8 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    An :class:`Item`, or None if the timeout expired.\n\n"
      "Raises:\n"
-     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Sealed: The queue is sealed or this handle is shut down, and every item is settled.\n"
+     "        After `shutdown(immediate=True)`, this is raised even if items remain.\n"
      "    Corrupt: Corrupt data was skipped and `on_loss` is not set. Each loss is reported\n"
      "        once. Call again to continue.\n"
      "    Closed: The consumer is closed.\n\n"
@@ -555,7 +556,7 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    A list of items, which is empty if none arrived before the timeout.\n\n"
      "Raises:\n"
-     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Sealed: See :meth:`reserve`.\n"
      "    Corrupt: See :meth:`reserve`. If items precede the corruption, they are returned\n"
      "        and the next call raises.\n"
      "    Closed: The consumer is closed.\n\n"
@@ -584,7 +585,8 @@ static PyMethodDef consumer_methods[] = {
      "Return whether the queue is sealed or shut down and every remaining item is in flight."},
     {"_supervise", consumer_supervise, METH_O,
      "_supervise($self, max_attempts, /)\n--\n\n"
-     "Deliver without leases, and count an attempt only when Item._count_attempt() is called."},
+     "Deliver without leases, and count an attempt only when Item._count_attempt() is called.\n"
+     "`max_attempts` replaces the queue's option for this consumer."},
     {"_keep_order", consumer_keep_order, METH_NOARGS,
      "_keep_order($self, /)\n--\n\n"
      "Deliver without leases, and in order except for the items that were put with a delay."},
@@ -600,7 +602,7 @@ static PyMethodDef consumer_methods[] = {
      "    The acked :class:`Item`, or None if the timeout expired.\n\n"
      "Raises:\n"
      "    CodecError: The item cannot be decoded. It is not acked.\n"
-     "    Sealed: The queue is sealed and every item is settled.\n"
+     "    Sealed: See :meth:`reserve`.\n"
      "    Corrupt: See :meth:`reserve`."},
     {"peek", consumer_peek, METH_NOARGS,
      "peek($self, /)\n"
@@ -611,7 +613,7 @@ static PyMethodDef consumer_methods[] = {
      "Raises:\n"
      "    Corrupt: Corrupt data precedes the next item. This is raised even if `on_loss` is\n"
      "        set. Call :meth:`reserve` to move past the corruption.\n"
-     "    Sealed: The queue is sealed and every item is settled."},
+     "    Sealed: See :meth:`reserve`."},
     {"wait", FAST(consumer_wait),
      "wait($self, /, timeout=None)\n"
      "--\n\n"
@@ -622,7 +624,7 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    False if the timeout expired, otherwise True.\n\n"
      "Raises:\n"
-     "    Sealed: The queue is sealed and every item is settled."},
+     "    Sealed: See :meth:`reserve`."},
     {"skip", consumer_skip, METH_NOARGS,
      "skip($self, /)\n"
      "--\n\n"
@@ -631,7 +633,7 @@ static PyMethodDef consumer_methods[] = {
      "    The item's sequence number, or None if no item is ready.\n\n"
      "Raises:\n"
      "    Corrupt: See :meth:`reserve`.\n"
-     "    Sealed: The queue is sealed and every item is settled."},
+     "    Sealed: See :meth:`reserve`."},
     {"ack", FAST(consumer_ack),
      "ack($self, /, item, durable=False)\n"
      "--\n\n"
@@ -668,7 +670,7 @@ static PyMethodDef consumer_methods[] = {
     {"_redrive_skip", consumer_redrive_skip, METH_O,
      "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
     {"_report_losses", consumer_report_losses, METH_NOARGS,
-     "Pass any losses that have not been reported yet to on_loss."},
+     "Log pending events, and pass any unreported losses to on_loss if it is set."},
     {"nack", FAST(consumer_nack),
      "nack($self, /, item, delay=None, *, reason=None)\n--\n\n"
      "Return an item to the queue after a failed attempt. See :meth:`Item.nack`.\n\n"
@@ -700,7 +702,7 @@ static PyMethodDef consumer_methods[] = {
      "    The time in seconds, 0.0 if :meth:`reserve` has an item or corruption to report\n"
      "    now, or None if no item is ready, delayed or in flight with a lease.\n\n"
      "Raises:\n"
-     "    Sealed: The queue is sealed and every item is settled."},
+     "    Sealed: See :meth:`reserve`."},
     {"peek_many", consumer_peek_many, METH_O,
      "peek_many($self, n, /)\n"
      "--\n\n"
@@ -708,7 +710,8 @@ static PyMethodDef consumer_methods[] = {
      "Args:\n"
      "    n: The maximum number of items. Values above 65,536 are treated as 65,536.\n\n"
      "Returns:\n"
-     "    A list of items in delivery order. They cannot be acked."},
+     "    A list of items in delivery order. They cannot be acked. Items that are corrupt\n"
+     "    or about to be dead-lettered are omitted."},
     {"discard_until", consumer_discard_until, METH_O,
      "discard_until($self, seq, /)\n"
      "--\n\n"

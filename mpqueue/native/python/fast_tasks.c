@@ -139,7 +139,8 @@ static void report_failure(struct tasks_object *tasks)
     Py_XDECREF(result);
 }
 
-/* Returns the next value, or NULL. No exception is set if no item is ready. */
+/* Reserves an item without waiting, records it as unfinished, and returns its value. Returns NULL
+ * with an exception set on failure, or without one if no item is ready. */
 static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *consumer)
 {
     PyObject *item = item_next(consumer, 0, NULL), *value = NULL;
@@ -290,7 +291,8 @@ static PyMethodDef tasks_methods[] = {
      "call task_done()."},
     {"_close_fast_path", tasks_close, METH_NOARGS,
      "_close_fast_path($self, /)\n--\n\n"
-     "Close the fast path. If it was used, return (thread, delivered, finished, item or None)."},
+     "Close the fast path. Return None if it served no call since it was last closed. Otherwise\n"
+     "return (thread, get() calls, task_done() calls, the unfinished item or None)."},
     {NULL, NULL, 0, NULL},
 };
 

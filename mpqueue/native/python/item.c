@@ -42,7 +42,7 @@ static bool item_in_flight(const struct item_object *item)
            mpq_is_in_flight(item->role->consumer, item->seq, item->token);
 }
 
-/* Ends the delivery of an item that the application left in flight. */
+/* Returns an item that the application left in flight to the queue. Returns true on success. */
 static bool item_abandon(struct item_object *item, enum mpq_nack_cause cause)
 {
     return role_check(item->role, NULL) == MPQ_OK &&
@@ -290,7 +290,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Python code calls it for an item that was reserved but never reached the application. */
+ * Unlike release(), it ignores errors from the core and does not mark the item as rejected. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -678,7 +678,8 @@ static PyMethodDef item_methods[] = {
      "Like release(), but ignore errors such as a stale reservation."},
     {"_set_prefetched", item_set_prefetched, METH_O,
      "_set_prefetched($self, prefetched, /)\n--\n\n"
-     "Mark whether the item is reserved but not yet delivered. ack_up_to() ignores such items."},
+     "Mark whether the item is reserved but not yet delivered. ack_up_to() ignores such items,\n"
+     "and their leases restart when the mark is cleared."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
      "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._supervise()."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
@@ -692,7 +693,7 @@ static PyMemberDef item_members[] = {
     {"seq", T_ULONGLONG, offsetof(struct item_object, seq), READONLY,
      "The item's sequence number. It changes if requeue() or compaction moves the item."},
     {"attempts", T_UINT, offsetof(struct item_object, attempts), READONLY,
-     "The number of delivery attempts, including this one. Peeking does not count."},
+     "The number of delivery attempts, including this one. Peeks and releases do not count."},
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
@@ -721,12 +722,14 @@ static PyGetSetDef item_attributes[] = {
     {"headers", item_get_headers, NULL,
      "A new dict containing the item's headers, which is empty if there are none.", NULL},
     {"_rejected", item_get_rejected, item_set_rejected,
-     "Whether the caller tried to nack, release, requeue or dead-letter the item.", NULL},
+     "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
     {"_encrypted", item_get_encrypted, NULL, "Whether the item's queue is encrypted.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
     {"settled", item_get_settled, NULL,
-     "Whether this delivery has ended, for example by an ack, a nack or lease expiry.", NULL},
+     "Whether this delivery has ended, for example by an ack, a nack or lease expiry.\n\n"
+     "This is always true for a peeked item. Closing the consumer does not make it true.",
+     NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 
@@ -734,9 +737,10 @@ static PyType_Slot item_slots[] = {
     {Py_tp_doc,
      "One delivery of an item to the consumer.\n\n"
      "Settle the item by calling :meth:`ack`, :meth:`nack`, :meth:`release` or\n"
-     ":meth:`dead_letter`, or use it in a `with` block. The block acks the item when it ends\n"
-     "normally and nacks it on an exception. If an attempt to nack, release, requeue or\n"
-     "dead-letter the item has failed, the block nacks it even if the error was caught.\n\n"
+     ":meth:`dead_letter`, or use it in a `with` block. Unless the item is already settled, the\n"
+     "block acks it on a normal exit and nacks it on an exception. If an attempt to nack,\n"
+     "release, requeue or dead-letter the item has failed, the block nacks it even if the error\n"
+     "was caught.\n\n"
      "Entering the block of a settled item raises :exc:`StaleItem`. If the consumer is\n"
      "closed inside the block, an unsettled item returns to the queue and the block raises\n"
      ":exc:`Closed`.\n\n"

@@ -1,6 +1,7 @@
 /* lease.c - Item.extend_lease(). A lease limits how long an item can stay in flight.
  *
- * I1. An item whose reservation has ended counts as settled, so `with item:` does not ack it. */
+ * I1. If extend_lease() raises because the reservation has ended, it marks the Item as settled, so
+ *     an enclosing `with item:` block does not try to ack it. */
 #include "python/module.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds)

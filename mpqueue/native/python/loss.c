@@ -1,8 +1,9 @@
 /* loss.c - Report items lost to corruption, through on_loss or by raising Corrupt.
  *
- * A call that finds corruption after reserving some items returns them and leaves the error
- * pending for the next call. If the consumer closes first, the error is passed to on_loss.
- * Without on_loss, it is only logged.
+ * If on_loss is set, it receives each error as soon as a reserve returns it. Otherwise, a call that
+ * finds corruption after reserving some items returns them and leaves the error pending for the
+ * next call to raise. An error that is still pending when the consumer closes is never raised. It
+ * is passed to on_loss if that is set by then, and is otherwise only logged.
  *
  * I1. A pending error is never discarded for a newer error. It becomes that error's __context__. */
 #include "python/module.h"

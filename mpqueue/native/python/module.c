@@ -96,7 +96,7 @@ static PyObject *module_pidfd_open(PyObject *Py_UNUSED(module), PyObject *args)
 
 static PyMethodDef functions[] = {
     {"destroy", module_destroy, METH_VARARGS,
-     "Delete the queue at a path and return the name of its semaphore."},
+     "Delete the queue at a path. Return the name of its semaphore, which the caller removes."},
     {"repair", module_repair, METH_VARARGS,
      "Repair the queue at a path. Returns (items, gaps, lost_items, lost_bytes, torn_items,\n"
      "quarantined, cleared_poison, rebuilt)."},
@@ -107,7 +107,8 @@ static PyMethodDef functions[] = {
     {"bodies_of", module_bodies_of, METH_VARARGS,
      "Validate, encode and snapshot the items of a put_many() call."},
     {"is_shutdown", module_is_shutdown, METH_O,
-     "Return whether an exception asks the process to stop without reporting a failure."},
+     "Return whether an exception indicates an orderly shutdown, as mpqueue.Item defines it.\n"
+     "For None, return whether asyncio.run() is stopping in an orderly way."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,
      "Create a named semaphore with the given mode and the value 0, unless it exists."},
     {"check_semaphore", module_check_semaphore, METH_VARARGS,

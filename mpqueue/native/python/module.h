@@ -285,12 +285,13 @@ int spec_add_lock(PyType_Spec *spec);
 
 /* ---- arguments.c */
 
-/* Interns the argument names and the values of on_full. */
+/* Interns the argument names, the values of on_full, and the other strings in `state`. */
 int arguments_intern(struct state *state);
 /* Stores METH_FASTCALL | METH_KEYWORDS arguments in signature order. Omitted ones are NULL. */
 int arguments_parse(struct state *state, enum signature_index index, PyObject *const *args,
                     Py_ssize_t nargs, PyObject *kwnames, PyObject **out);
-/* Converts non-negative seconds to nanoseconds. NULL and None become FOREVER. */
+/* Converts non-negative seconds to nanoseconds. NULL, None and values of 1e9 seconds or more become
+ * FOREVER. */
 int timeout_parse(PyObject *object, uint64_t *timeout_ns);
 /* Parses an unsigned 64-bit integer. `name` is used in the error message. */
 int number_parse(PyObject *object, const char *name, uint64_t *number);
@@ -356,7 +357,9 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *rol
 /* Like waiter_begin, for a put. While a put without a deadline waits for space, it periodically
  * calls Queue._put_blocked(), which can end the wait by raising an exception. */
 void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
-/* Reacquires the GIL. Returns `status`, or MPQ_INTERRUPTED if a signal handler raised. */
+/* Reacquires the GIL, and performs a deferred close unless this thread is inside another call on
+ * the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example because a signal
+ * handler raised one, and otherwise `status`. */
 mpq_status waiter_end(struct waiter *waiter, mpq_status status);
 /* Returns whether this thread is inside a blocking call on the handle, and on `role` if given. */
 bool waiter_is_active(const struct handle *handle, const struct role *role);
@@ -388,7 +391,8 @@ extern PyType_Spec queue_spec;
 
 void handle_release(struct handle *handle);
 /* Passes pending events to Queue._report_events for logging. An exception from that method is
- * reported as unraisable so that it does not fail the current operation. */
+ * reported as unraisable so that it does not fail the current operation. Does nothing if a close
+ * has started or an exception is already set. */
 void events_report(struct queue_object *queue);
 /* Returns the handle. Raises Closed before __init__ or once a close has started. */
 struct handle *handle_if_open(struct queue_object *queue);
@@ -412,7 +416,8 @@ PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nar
 /* Like queue_put_many, for bodies that are already encoded. */
 PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
-/* The two phases of a put, for event loops: publish an encoded body, then wait for its flush. */
+/* The two phases of a put, for callers such as event loops: publish an encoded body, then wait for
+ * its flush. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
 PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);
@@ -433,8 +438,9 @@ struct put_batch { /* the items of one put_many */
 };
 
 PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout);
-/* Puts the items in as many batches as needed. After an error, earlier batches stay in the queue
- * and the exception's `accepted` attribute counts their items. */
+/* Puts the items in as many atomic batches as needed, and returns a list with the range of sequence
+ * numbers of each batch. After an error, earlier batches stay in the queue and the exception's
+ * `accepted` attribute counts their items. */
 PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, uint64_t timeout);
 
 /* ---- put_dedup.c */
@@ -442,7 +448,9 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, ui
 /* Appends a deduplication key to *ext, which is NULL or was allocated with PyMem_Malloc. */
 int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
                      uint16_t *ext_length);
-/* Publishes one item with a deduplication key, without flushing. Blocks only if `may_wait`. */
+/* Publishes one item with a deduplication key, without flushing. If the item is a duplicate,
+ * publishes nothing, sets *duplicate, and sets *seq to the seq of the original. Blocks only if
+ * `may_wait`. */
 mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
                        bool may_wait, uint64_t *seq, bool *duplicate, uint64_t *ticket,
                        struct mpq_error *error);
@@ -454,10 +462,12 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 
 /* ---- put_retry.c */
 
-/* Returns a new bytes object for Item.key, and remembers that object for retry_key_refuse(). */
+/* Returns the bytes object for Item.key, and remembers it for retry_key_refuse() in this thread.
+ * The object is a new copy of `key`, unless the remembered object is equal to `key` and belongs to
+ * the same queue. */
 PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
 /* These functions raise ValueError and return -1 if the put retries an item but would be discarded
- * as a duplicate of that item. */
+ * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq);
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
@@ -548,7 +558,8 @@ int wait_for_items(struct consumer_object *self, uint64_t deadline);
 /* ---- loss.c */
 
 /* Reports a loss by passing a Corrupt error to the on_loss callback. If there is no callback,
- * raises the error, or saves it for the next reserve if `keep` is true. */
+ * saves the error for the next reserve if `keep` is true, and otherwise raises it. Returns -1 if
+ * this function or the callback raised, and otherwise 0. */
 int loss_report(struct consumer_object *self, const struct mpq_error *error, bool keep);
 /* Raises the Corrupt error that an earlier loss_report() saved, if there is one. */
 int loss_raise(struct consumer_object *self);
@@ -592,11 +603,13 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
 int reserved_begin(struct reserved_object *self, size_t bytes);
 /* Returns the unused part of the buffer, for the core to copy items into. */
 struct mpq_buffer reserved_buffer(struct reserved_object *self);
-/* Adds items and releases their segment references. Items that cannot be added are nacked. */
+/* Adds items and releases their segment references. If an item cannot be added because of an error,
+ * nacks that item and all later ones and returns -1. Omits an item that another thread settled
+ * during the copy. */
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
 /* Shrinks the buffer to fit its contents and returns its size. */
 size_t reserved_end(struct reserved_object *self);
-/* Nacks the unsettled items without a backoff or a warning. */
+/* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
 void reserved_unreserve(struct reserved_object *self);
 
 /* ---- semaphore.c */
@@ -613,18 +626,22 @@ PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);
 
 /* ---- shutdown.c */
 
-/* Returns true if `error` is an exception that asks the process to stop without reporting a
- * failure. While asyncio.run() is stopping, also returns true if `error` is a cancellation or NULL.
- * `error` may be any object. The Python error indicator must be clear. */
+/* Returns true if `error` indicates an orderly shutdown, as the docstring of Item defines it.
+ * KeyboardInterrupt and SystemExit are judged by the exception alone, and an instance of Exception
+ * is never a shutdown. For any other value, such as a cancellation or NULL, returns whether
+ * asyncio.run() is stopping in an orderly way. The Python error indicator must be clear. */
 bool is_shutdown(PyObject *error);
 PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Returns how often the current asyncio task was canceled, or 0 outside a task. Never raises. */
+/* Returns the number of pending cancellation requests of the current asyncio task
+ * (Task.cancelling()), or 0 outside a task. Never raises. */
 int task_cancellations(struct state *state);
-/* Releases each in-flight item whose processing never started, or all of them during a shutdown,
- * without counting an attempt. Call this function just before closing. */
+/* Releases each in-flight Item whose processing never started, or all of them during an orderly
+ * shutdown, without counting an attempt. If another Item stays in flight while this thread is
+ * handling an exception, marks the consumer as failed. Items in a Reserved batch are not affected.
+ * Call this function just before closing. */
 void items_refund(struct handle *handle);
 
 static inline void item_link(struct item_object *item)
@@ -647,7 +664,8 @@ extern PyType_Spec consumer_spec;
 extern PyType_Spec item_spec;
 extern PyType_Spec typed_item_spec;
 extern PyType_Spec view_spec;
-/* Reserves and returns the next Item, or None on timeout. `range` may be NULL. */
+/* Reserves and returns the next Item, or None after `timeout` nanoseconds. Unless `range` is NULL,
+ * only the items in that range are considered. */
 PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range);
 /* Creates an Item and releases item->segment. `body` is NULL or a bytes object that the core has
  * filled. A peeked item is always copied and is created as settled. On failure, returns NULL and
@@ -655,7 +673,8 @@ PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_r
  * during the copy, and the caller should reserve again. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
-/* Returns a View of the body, or a copy if the segment cannot be mapped. */
+/* Returns a View of the body. Returns a copy as bytes instead if the item has no segment or
+ * mpq_item_view() provides no mapping. */
 PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Returns true if a body that was just copied or mapped is still valid. Another thread may have
  * settled the item in the meantime, allowing its segment to be reused. In that case the result is

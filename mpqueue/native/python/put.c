@@ -1,8 +1,8 @@
 /* put.c - Queue.put, put_nowait and put_many.
  *
  * A put publishes its items and then waits for a flush if the durability policy requires one.
- * Putting a small bytes object without waiting keeps the GIL and allocates only the returned
- * int.
+ * If the queue has no codec and the put does not have to wait, putting a small bytes object keeps
+ * the GIL and allocates only the returned int.
  *
  * I1. A put checks that the handle is open after encoding, because an encoder can close the
  *     queue. */

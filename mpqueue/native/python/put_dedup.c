@@ -1,7 +1,7 @@
 /* put_dedup.c - Puts with deduplication keys.
  *
  * A str key is equivalent to its UTF-8 bytes. The key is stored in the frame's extension, and
- * the core skips an item whose key it has already accepted.
+ * the core skips an item whose key is among the last key_window keys that it accepted.
  *
  * I1. If the handle has a cipher, deduplication keys are encrypted before the core sees them. */
 #include "python/module.h"

@@ -4,7 +4,8 @@
  * duplicate must still succeed, so a put counts as a retry only in these cases:
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
- * - It has a delay, and it duplicates an item that this thread is processing.
+ * - It is a put() or put_nowait() with a delay, it duplicates an item that this thread is
+ *   processing, and the thread is not running an event loop.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
  * I1. A refused put leaves the items of the queue unchanged. */

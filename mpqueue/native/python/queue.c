@@ -372,14 +372,18 @@ static PyMethodDef queue_methods[] = {
      "    delay: Seconds before the item can be delivered, from 0 to 1e9.\n\n"
      "Returns:\n"
      "    The item's sequence number, or None if it was dropped. For a duplicate, the\n"
-     "    sequence number of the original is returned once that item is durable.\n\n"
+     "    sequence number of the original is returned, after any wait for the disk that the\n"
+     "    durability policy requires for the original.\n\n"
      "Raises:\n"
      "    Full: No space became available in time.\n"
      "    TooLarge: The item exceeds `max_item` or `max_bytes`.\n"
      "    Sealed: The queue is sealed or this handle is shut down.\n"
      "    Closed: This handle is closed.\n"
      "    NoSpace: The disk is full. The queue is unchanged.\n"
-     "    LockTimeout: The timeout expired while another process held the header lock.\n"
+     "    LockTimeout: The timeout expired while another process held the header lock, or\n"
+     "        while another put with the same key was unfinished.\n"
+     "    ValueError: An argument is invalid, or the put retries the item being processed and\n"
+     "        would be discarded as its duplicate.\n"
      "    FlushFailed: The item was added, but it may not be on disk.\n"
      "    Poisoned: An earlier flush failed, so the queue rejects puts.\n\n"
      "Example::\n\n"
@@ -408,7 +412,7 @@ static PyMethodDef queue_methods[] = {
      "Append several items, with at most one wait for the disk.\n\n"
      "The whole iterable is read before any item is added. Durability and errors are the\n"
      "same as for :meth:`put`. An exception's `accepted` attribute is the number of items\n"
-     "that were added despite the error.\n\n"
+     "that were added despite the error, or recognized as duplicates.\n\n"
      "Args:\n"
      "    items: An iterable of items. A generator may reuse one mutable object.\n"
      "    atomic: If true, add all items with consecutive sequence numbers, or none. If\n"
@@ -429,9 +433,12 @@ static PyMethodDef queue_methods[] = {
      "    seqs = queue.put_many([b\"first\", b\"second\"])"},
     {"_claim", queue_claim, METH_VARARGS,
      "Publish an encoded body without waiting for its flush.\n\n"
-     "Returns (seq, ticket). Pass the ticket to _await_flush() unless it is None. If timeout\n"
-     "is None, the call returns None instead of blocking. For an import, pass the item's\n"
-     "metadata instead of a delay. If an imported item is a duplicate, the seq is 0."},
+     "The arguments are body, headers, timeout, and optionally key, delay and metadata. Returns\n"
+     "(seq, ticket). Pass the ticket to _await_flush() unless it is None.\n\n"
+     "A timeout of None means that the call must not block. It then returns None and puts\n"
+     "nothing if it would have to wait, the queue is full, or the body exceeds 64 KiB.\n\n"
+     "For an import, pass the item's metadata instead of a delay. If an imported item is a\n"
+     "duplicate, the seq is 0."},
     {"_count_dropped", queue_count_dropped, METH_NOARGS,
      "Count an item that was dropped because _claim() found the queue full."},
     {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
@@ -468,7 +475,8 @@ static PyMethodDef queue_methods[] = {
     {"_share", queue_share, METH_O,
      "_share($self, other, /)\n--\n\nInitialize this object with the handle and decoder of other."},
     {"_producer_blocked", queue_producer_blocked, METH_NOARGS,
-     "_producer_blocked($self, /)\n--\n\nWhether a producer has been waiting for space."},
+     "_producer_blocked($self, /)\n--\n\n"
+     "Return whether a producer has waited for space since space was last freed."},
     {"_shutdown", queue_shutdown, METH_O,
      "_shutdown($self, immediate, /)\n"
      "--\n\n"
@@ -495,10 +503,11 @@ static PyMethodDef queue_methods[] = {
      "Raise QueueRemoved if the queue's files were deleted or replaced."},
     {"_flush_at_exit", queue_flush_at_exit, METH_NOARGS,
      "_flush_at_exit($self, /)\n--\n\n"
-     "Flush the items that the \"interval\" durability policy has not written to disk yet."},
+     "Flush the items that the \"interval\" durability policy has not written to disk yet,\n"
+     "and make later puts under that policy wait for a flush."},
     {"_open_semaphore", queue_open_semaphore, METH_VARARGS,
      "Open the semaphore with the given name, st_dev and st_ino (0 if unknown). If the name\n"
-     "is None, use a futex instead."},
+     "is None, or the semaphore is missing or differs from that of other members, use a futex."},
     {"_report_events", queue_report_events, METH_VARARGS,
      "Do nothing. Subclasses override this to log events."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Queue[T], for type checkers."},

@@ -3,7 +3,7 @@
  * Both reserve items in chunks until they reach their limit or the linger time ends. The linger
  * time is how long a call waits for more items after it has the first one.
  *
- * I1. An item that was reserved but cannot be returned to the caller is nacked.
+ * I1. An item that was reserved but cannot be returned to the caller goes back to the queue.
  * I2. No lease expires while a call lingers, so a batch never contains an item twice. */
 #include "python/module.h"
 
@@ -125,7 +125,8 @@ static enum step collector_step(struct consumer_object *self, struct collector *
         return ready_only || collector_complete(self, collector) ? STEP_STOP : STEP_WAIT;
     case MPQ_AGAIN: return STEP_WORK;
     default:
-        /* Return the items collected so far. The next call gets the same error and raises it. */
+        /* Unless the consumer is closed, return any items collected so far. The next call gets the
+         * same error and raises it. */
         if (collector->got && status != MPQ_CLOSED)
             return STEP_STOP;
         error_raise(self->state, status, &error);

@@ -250,7 +250,8 @@ static size_t count_in_flight(const struct reserved_object *self, bool any)
     return held;
 }
 
-/* Raises StaleItem and returns true if the batch has items and none of them is in flight. */
+/* If the batch has items and none of them is in flight, raises StaleItem (ConsumerGone if the
+ * consumer is closed) and returns true. */
 static bool refuse_settled(const struct reserved_object *self, const char *action)
 {
     if (self->count == 0 || count_in_flight(self, true))

@@ -1,8 +1,8 @@
 /* waiter.c - Blocking core calls, which release the GIL and run Python's signal handlers.
  *
  * I1. The waiters of a thread form a stack, because a signal handler can start another call.
- * I2. If a signal handler calls close(), the close runs only after the interrupted calls on that
- *     handle have ended. */
+ * I2. If a signal handler closes the queue or consumer that an interrupted call is using, the close
+ *     runs only after this thread's interrupted calls on that handle have ended. */
 #include "python/module.h"
 
 static _Thread_local struct waiter *innermost;

@@ -148,8 +148,9 @@ static void release_exclusive(struct exclusive *exclusive)
 }
 
 /* Saves the acks and the durable watermark to the cursor file before a repair, by opening and
- * closing a consumer. If the queue is too corrupt to open, the repair uses the existing cursor.
- * The consumer records the loss of any held items that it cannot find, so that loss is returned. */
+ * closing a consumer. If the queue or the consumer cannot be opened, the repair uses the existing
+ * cursor. The consumer records the loss of any held items that it cannot find, so that loss is
+ * returned. */
 static struct mpq_repair_report persist_acks(const struct mpq_open_args *args,
                                              const struct mpq_call *call)
 {
@@ -279,7 +280,8 @@ static bool dead_path(struct mpq_queue *queue, char name[PATH_MAX])
            queue->io->stat(queue->io, mpq_dir_fd(queue), MPQ_DEAD_LETTER_DIR, &now) == 0;
 }
 
-/* Fails if the dead-letter queue is open. Ignores an entry named `dead` that is not a queue. */
+/* Fails if the dead-letter queue is in use or cannot be checked. Ignores an entry named `dead` that
+ * is not a queue. */
 static mpq_status check_dead_letters_unused(struct mpq_queue *queue, struct mpq_error *error)
 {
     struct exclusive exclusive = {.queue = NULL};

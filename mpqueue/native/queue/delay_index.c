@@ -1,4 +1,4 @@
-/* delay_index.c - Count the delayed items that no consumer is tracking.
+/* delay_index.c - Count the delayed items, and find when the oldest other item became ready.
  *
  * An item becomes ready when time passes, without any process acting on it, so a shared counter
  * cannot be exact. A live consumer publishes the count for the items that it has scanned. For the
@@ -7,7 +7,9 @@
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever the consumer changes.
- * I2. Every unsettled frame from `from` up to `ready_from` is in the index. */
+ * I2. Every unsettled frame between the start of the indexed range (`from` in summarize()) and
+ *     `ready_from` is delayed and in the index. The search for a ready item can therefore start at
+ *     `ready_from`. */
 #include "queue/delay_index.h"
 
 #include "base/array.h"
@@ -170,7 +172,7 @@ static bool validate(struct pass *pass, uint64_t holder)
     return true;
 }
 
-/* Removes the frames below position `from` and the frames that are due. */
+/* Removes from the index the frames below position `from` and the frames that are due. */
 static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 {
     while (index->first < index->count && index->frames[index->first].position < from)

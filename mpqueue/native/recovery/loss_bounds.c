@@ -61,8 +61,8 @@ static void read_records(const struct mpq_control *head, bool same_boot,
     }
 }
 
-/* Opens the previous control file and reads its header. Returns MPQ_OK with *out set to -1 if the
- * file is missing, invalid, or from another queue or epoch. */
+/* Opens the previous control file, stores its descriptor in *out and reads its header. Returns
+ * MPQ_OK with *out set to -1 if the file is missing, invalid, or from another queue or epoch. */
 static mpq_status open_old_control(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                    struct mpq_control *head, int *out, struct mpq_error *error)
 {

@@ -7,7 +7,7 @@
 
 /* Lifetime totals recovered from a control file that is outdated or partly corrupt. */
 struct mpq_loss_bounds {
-    uint64_t accepted; /* number of items that were ever put, or 0 if unknown */
+    uint64_t accepted; /* a lower bound on the number of items ever put, or 0 if unknown */
     uint64_t position; /* tail position if the file belongs to the current boot, or 0 */
     uint64_t window_start, window_position; /* 0 if the cursor file's values must be used */
     uint64_t held_items, settled_marks; /* valid if window_start is not 0 */
@@ -27,7 +27,7 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
                                      struct mpq_error *error);
 
 /* Quarantines the segments that remain after an older copy of the queue was restored over its
- * directory, and removes them from `found`. These segments lie beyond the restored tail and belong
+ * directory, and removes them from `found`. Such segments lie beyond the restored tail and belong
  * to another epoch, so a rebuild would count the sequence numbers in between as lost items. Does
  * nothing unless the meta file and the previous control file have the same epoch. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,

@@ -3,7 +3,8 @@
  * A rebuild loads the cursor, scans the segments (rebuild_scan.c) and makes the result durable
  * (rebuild_commit.c). It starts a new epoch, whose first claim uses a new segment. If the disk has
  * no room for a second control file, the rebuild is repeated in memory and the result overwrites
- * the previous control file, so that a rebuild of a complete queue needs no free space.
+ * the previous control file, so that a rebuild needs no free space unless one of the queue's files
+ * is missing, truncated or sparse.
  *
  * A rebuild also upgrades a queue of format 1, whose segments are valid as they are. The upgrade
  * takes effect when meta is written. The rebuild accepts a cursor slot of either format, so it can
@@ -126,8 +127,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
 }
 
 /* Allocates disk space for the holes in sparse segment files, which cp can create. Doing so before
- * the files are mapped makes a full disk cause an error instead of SIGBUS. The holes of a
- * trimmed segment are never accessed. */
+ * the files are mapped makes a full disk cause an error instead of SIGBUS. Trimmed segments are
+ * skipped, because their holes are never accessed. */
 static mpq_status fill_holes(struct mpq_queue *queue, const struct mpq_generations *found,
                              struct mpq_error *error)
 {

@@ -69,16 +69,20 @@ mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, cons
 struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t generation,
                                     mpq_status *status, struct mpq_error *error);
 
-/* Turns the byte range [from, to) into padding. Does nothing in a dry run. */
+/* Turns the byte range [from, to) into padding by writing one frame header at `from`. Does nothing
+ * in a dry run, or if the range is too small for a header. */
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
 /* Counts the held items, which are the unsettled items below the window start, and lists their
- * segments in r->held. */
+ * segments in r->held. The list also includes the scanned segments with corrupt data, which may
+ * have contained held items. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             struct mpq_error *error);
 
-/* Classifies every item from the window start on as intact, torn or lost. */
+/* Counts the held items, then classifies every item from the window start on as intact, torn or
+ * lost. Below the durable watermark, only a repair verifies the bodies of published items. Fails
+ * with MPQ_FORMAT if all segments belong to another queue. */
 mpq_status mpq_rebuild_scan(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                             const struct mpq_meta_slot *meta, struct mpq_error *error);
 
@@ -91,7 +95,8 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
 mpq_status mpq_rebuild_upgrade(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                struct mpq_error *error);
 
-/* Syncs the segments, meta and cursor, then installs the new control file. */
+/* Syncs the segments, writes meta and the cursor, rebuilds the deduplication table and removes
+ * unneeded segment files. Then installs the new control file. */
 mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot *meta,
                               const struct mpq_generations *found, struct mpq_error *error);
 

@@ -177,10 +177,10 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     }
 }
 
-/* Removes the segment files that follow the last item. A file is deleted if it is empty, or if its
- * header is valid and no items are missing at the end of the log. Otherwise it may contain lost
- * data and is quarantined. Files before the last item are also quarantined if they cannot be
- * mapped. */
+/* Removes the segment files that follow the last item, other than those in r->held. A file is
+ * deleted if it is empty, or if its header is valid and no items are missing at the end of the log.
+ * Otherwise it may contain lost data and is quarantined. A file between the window start and the
+ * last item is also quarantined if it is not empty and cannot be mapped. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t window_generation)
 {
@@ -284,9 +284,9 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
                : 0;
 }
 
-/* Fails unless the lost control and cursor files fit on the disk once the segments without items
- * have been deleted. Without this check, an open that is certain to fail would still start a new
- * epoch. */
+/* Fails unless the disk has room to recreate the control file, the cursor file or both, whichever
+ * is lost. The space of the segments without unsettled items counts as free, because they will be
+ * deleted. Without this check, an open that is certain to fail would still start a new epoch. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {

@@ -37,7 +37,7 @@ static int by_seq(const void *left, const void *right)
     return (a->seq > b->seq) - (a->seq < b->seq);
 }
 
-/* Sorts the deduplication keys by seq, removes entries with the same seq, and keeps only the newest
+/* Sorts the deduplication keys by seq, keeps one entry for each seq, and keeps only the newest
  * `window` keys. */
 static void trim(struct key_list *key_list, uint64_t window)
 {
@@ -64,8 +64,9 @@ static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
     key_list->list[key_list->count++] = *key_entry;
 }
 
-/* Adds the keys that are stored at offset `base` of `fd`, and adds the number of invalid or missing
- * records to *corrupt. Returns -1 on failure. */
+/* Reads the key records at offset `base` of `fd`, and adds those of items below the window start to
+ * `key_list`. Increments *corrupt for each invalid record, and once if the file is too short.
+ * Returns 0, or -1 if the file cannot be read. */
 static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, int fd,
                         uint64_t base, uint64_t *corrupt)
 {
@@ -188,7 +189,9 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
     return status;
 }
 
-/* Writes the keys numbered [1, end) to the `keys` file. */
+/* Durably writes the keys numbered [1, end) to the `keys` file. If the disk is too full for a new
+ * file during a rebuild in memory, overwrites the existing file in place. The previous control file
+ * is then erased to hold the safety copy. */
 static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
     mpq_io *io = queue->io;

@@ -25,7 +25,7 @@ static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment,
 }
 
 /* Quarantines a held item with a corrupt body and marks its frame as settled. The item then counts
- * as missing. */
+ * as missing. A dry run only updates the counts. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
 {

@@ -9,7 +9,8 @@
  * I2. Corruption below the watermark stays in place for the consumer to report. During a repair,
  *     the scan counts the affected items as lost instead.
  * I3. Above the watermark a torn write looks the same as corruption. The affected items and the
- *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding. */
+ *     rest of their batches are counted as torn, quarantined, and turned into gaps or padding.
+ *     However, I2 applies if the previous control file shows that no reboot has occurred. */
 #include <string.h>
 
 #include "base/error.h"
@@ -175,7 +176,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Records the unsettled items in [r->next, upto) as missing and returns their number. If
+/* Records the unsettled items with seqs in [r->next, upto) as missing and returns their number. If
  * `guaranteed` is false, a power cut explains their absence and they count as torn. Otherwise a
  * repair counts them as lost, and a normal rebuild leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
@@ -482,8 +483,9 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
     r->scanned = r->window_position;
 }
 
-/* Returns true if all segment files have disappeared: none was found, although meta shows that a
- * segment was created after the last position that the cursor file knows of. */
+/* Returns true if all segment files from the window start on have disappeared: the scan found no
+ * frame and no valid segment header, although meta shows that a segment was created after the last
+ * position that the cursor file knows of. */
 static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
@@ -492,7 +494,8 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
            known < meta->generation_mark - MPQ_GENERATION_BLOCK;
 }
 
-/* Quarantines flushed bytes after the last readable frame, before padding replaces them. */
+/* Quarantines the bytes between the last readable frame and the durable watermark, in the
+ * watermark's segment only, before padding replaces them. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
@@ -657,9 +660,9 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     return status;
 }
 
-/* Returns true if the segment contains an item at or after `offset`. A frame whose header has a
- * single flipped bit counts as an item. So does a published frame at `offset` whose body is
- * corrupt, because its loss must be reported. */
+/* Returns true if the segment contains an item at or after `offset`, and describes the first one in
+ * *info. A frame whose header has a single flipped bit counts as an item. So does a published frame
+ * at `offset` whose body is corrupt, because its loss must be reported. */
 static bool has_item(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                      struct mpq_frame_info *info)
 {

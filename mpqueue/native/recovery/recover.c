@@ -3,8 +3,8 @@
  * Each member (an open handle) locks one byte of a range in the meta file. The caller has locked
  * that whole range, so no other member is alive. The control file is current if it belongs to this
  * queue and this boot, its checksums are valid, and no valid item or ack exists after its tail. The
- * page cache then contains every write, and no scan is needed. Otherwise rebuild.c creates a new
- * control file.
+ * page cache then contains every write, and no scan is needed. Otherwise, and also if the queue is
+ * poisoned or was restored from a copy, rebuild.c creates a new control file.
  *
  * I1. The result of recovery is durable before any process joins the queue. */
 #include "recovery/recover.h"
@@ -120,9 +120,9 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
     return ahead;
 }
 
-/* Returns true if the control file is valid and no segment has an item beyond its tail. Sets
- * *active_gone if the tail's segment is missing or truncated. Such a segment does not make the
- * result false, because the control file shows which items were lost. */
+/* Returns true if the control file is valid and neither the segments nor the cursor file show an
+ * item beyond its tail. Sets *active_gone if the tail's segment is missing or truncated. Such a
+ * segment does not make the result false, because the control file shows which items were lost. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone)
 {
@@ -160,7 +160,8 @@ static bool control_is_current(struct mpq_queue *queue, const struct mpq_generat
 
 /* Returns the generation at which the ring (the consecutive segments up to the tail) starts. Sets
  * *any_held if the segments below the window start may have held items, according to the control
- * file or either cursor slot. */
+ * file or either cursor slot. Also restores control->torn_items from the cursor file, and sets
+ * *status if that file cannot be read. */
 static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generations *found,
                               bool *any_held, mpq_status *status, struct mpq_error *error)
 {
@@ -285,7 +286,8 @@ static void remove_preallocated(struct mpq_queue *queue, const struct mpq_genera
     mpq_segments_evict_all(queue);
 }
 
-/* Moves the tail past a missing segment. The consumer records the loss when it gets there. */
+/* Moves the tail past its missing or truncated segment, and removes the preallocated segments. The
+ * consumer records the loss when it gets there. */
 static void skip_missing_active(struct mpq_queue *queue, const struct mpq_generations *found)
 {
     struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);

@@ -4,7 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Reuses the control file if it is verifiably current, and rebuilds it otherwise. */
+/* Reuses the control file if it is verifiably current, the queue is not poisoned and its files were
+ * not restored from a copy. Otherwise rebuilds it. If the rebuild cannot flush and the old control
+ * file is current, the queue opens with that file. */
 mpq_status mpq_recover(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

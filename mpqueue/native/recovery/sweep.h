@@ -9,7 +9,8 @@
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
-/* Sets control->held_segments for the segments in `held` that are below `oldest`. */
+/* Sets control->held_segments to the share of max_segments that the segments in `held` below
+ * `oldest` use. A trimmed segment counts only with its trimmed size. */
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
                         uint64_t oldest);
 

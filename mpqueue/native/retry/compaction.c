@@ -23,8 +23,10 @@
 #define BATCH_ITEMS 256u /* maximum items per flush */
 #define RETRY_NS (1000 * MPQ_MS)
 
-/* Returns the detached segment to compact, or NULL. Space is short if the disk is nearly full, or
- * if three quarters of the allowed segments are in use and at least one quarter are detached. */
+/* Returns the segment to compact, or NULL if space is not short or no segment qualifies. It is the
+ * emptiest detached segment that has only delayed items and is at most half full. Space is short if
+ * the disk is nearly full, or if three quarters of the allowed segments are in use and at least one
+ * quarter are detached. */
 static const struct mpq_held_segment *select_segment(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -85,7 +87,7 @@ struct copies {
     uint32_t count;
 };
 
-/* Selects a batch of the segment's items and changes them to MPQ_ENTRY_MOVING. */
+/* Selects a batch of the segment's delayed items and changes them to MPQ_ENTRY_MOVING. */
 static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment *segment,
                    struct copies *copies)
 {
@@ -105,7 +107,8 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
     }
 }
 
-/* Builds an in-memory copy of item `seq`. Returns MPQ_CORRUPT if the item was recorded as lost. */
+/* Builds an in-memory copy of item `seq`. If its frame is corrupt, settles the item as lost, saves
+ * the error for the next reserve and returns MPQ_CORRUPT. */
 static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t due,
                              struct mpq_item_copy **copy)
 {
@@ -125,7 +128,7 @@ static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64
 }
 
 /* Builds a copy of each item in the batch, and removes corrupt items from the batch. Returns true
- * if all remaining items were copied. */
+ * if every remaining item has a copy that includes its due time. */
 static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
 {
     uint32_t kept = 0;
@@ -147,8 +150,8 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
     return complete;
 }
 
-/* Returns the items to the delay heap after their move has failed. The heap has room for them
- * unless other items were delayed in the meantime. */
+/* Returns the items to the delay heap after their move has failed, and suspends compaction for
+ * RETRY_NS. The heap has room for them unless other items were delayed in the meantime. */
 static void abort_batch(struct mpq_consumer *consumer, const struct copies *copies)
 {
     mpq_io *io = consumer->queue->io;

@@ -5,9 +5,10 @@
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
  * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
- *     still delivered. In the meantime, the item counts as delayed.
- * I4. Moves run only in calls that may sleep: mpq_reserve_wait() and mpq_dead_letter(). A move
- *     holds dead->mutex, which is acquired before any other lock. */
+ *     still delivered. In the meantime, the item counts as delayed. An ordered consumer receives
+ *     the item again instead.
+ * I4. These moves run only in calls that may sleep: mpq_reserve_wait() and mpq_dead_letter(). A
+ *     move holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>

@@ -13,8 +13,8 @@
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
-/* Skips the items below seq `end` that are waiting to be moved, and returns their number. The
- * caller must call mpq_settle_commit() afterward. */
+/* Settles the items below seq `end` that are waiting to be moved as skipped, so that they get no
+ * dead letter. Returns their number. The caller must call mpq_settle_commit() afterward. */
 uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end);
 
 /* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too
@@ -24,8 +24,9 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(consumer->dead_letters != NULL) && mpq_dead_letter_has_work(consumer);
 }
 
-/* Moves the items that have used up their attempts to the dead-letter queue. Returns true if any
- * item was moved or was recorded as lost. The caller holds no lock. */
+/* Moves the items that mpq_dead_letter_schedule() queued to the dead-letter queue. Returns true if
+ * any item was moved, was recorded as lost, or was made ready again because its move failed and the
+ * consumer is ordered. The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);

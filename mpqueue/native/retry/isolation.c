@@ -9,8 +9,8 @@
  * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
  *     that needs a second item causes a stall. The exception is an ordered consumer, for which no
  *     item may overtake another.
- * I2. The time limit doubles with each attempt, so a slow item that crashes the consumer is
- *     eventually the only item in flight at the crash.
+ * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum, so a slow item
+ *     that crashes the consumer is eventually the only item in flight at the crash.
  * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
  *     before they are delivered alongside a suspect, because they are likely to cause another
  *     crash. */

@@ -7,17 +7,18 @@
 #include "ack/reread.h"
 
 /* Decides what to do with a suspect that is ready and next in line. Returns MPQ_OK if it should be
- * delivered now, MPQ_EMPTY if nothing should be delivered, MPQ_AGAIN if the suspect was delayed so
- * that other items can be delivered, or MPQ_MEMORY. */
+ * delivered now, MPQ_EMPTY if nothing may be delivered while it waits for the items in flight,
+ * MPQ_AGAIN if the suspect was delayed so that other items can be delivered, or MPQ_MEMORY. */
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error);
 
-/* Returns true if `item` must not be delivered while the current suspect is in flight, because
- * `item` was also in flight during a crash. The caller passes such an item to mpq_isolate(). */
+/* Returns true if `item` must not be delivered while the current suspect is in flight, because the
+ * latest attempt of `item` is unconfirmed, as after a crash. The exclusion has a time limit (see
+ * isolation.c). The caller passes such an item to mpq_isolate(). */
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Returns true if no item may be delivered now, because a suspect is in flight or is waiting for
- * the items in flight to finish. */
+ * the items in flight to finish. Returns false once the time limit has passed. */
 bool mpq_isolation_blocks(struct mpq_consumer *consumer);
 
 #endif

@@ -3,7 +3,8 @@
  * The extension is the list of metadata entries in a frame. Every copy keeps the item's headers,
  * deduplication key, unknown entries and original identity. The rest depends on the target:
  * - A dead letter records the enqueue time, attempts, reason and failure history.
- * - A copy made by a requeue or compaction records the due time, attempts and failure history.
+ * - A copy made by a requeue records the attempts and failure history. A copy made by compaction
+ *   records the due time and attempts, and only the history that the frame already had.
  * - A dead letter that is redriven (moved back into its queue) starts with no attempts or failure
  *   history. An item that park() stored in the dead-letter queue keeps both when it returns.
  *
@@ -52,8 +53,9 @@ static bool append(struct mpq_item_copy *copy, uint16_t type, const void *value,
     return true;
 }
 
-/* Reads the original item's extension. Entries that a move does not change are appended to `copy`,
- * the due time is dropped, and the remaining values are saved in `inherited`. */
+/* Reads the original item's extension. Entries that a move does not change are appended to `copy`.
+ * The attempts, enqueue time and failure history are saved in `inherited`. The due time is dropped,
+ * and the reason is used only to set inherited->parked. */
 static void inherit_entries(struct mpq_item_copy *copy, const uint8_t *ext, uint32_t length,
                             struct inherited *inherited)
 {
@@ -100,7 +102,8 @@ static void append_origin(struct mpq_item_copy *copy, const struct mpq_queue *fr
     (void)append(copy, MPQ_EXT_ORIGIN, origin, sizeof origin);
 }
 
-/* Appends a history entry with the earliest and the latest known failure. */
+/* Appends a history entry with the earliest and the latest failure from `inherited` and `newer`.
+ * Appends nothing if neither has a failure or the entry does not fit. */
 static void append_history(struct mpq_item_copy *copy, const struct inherited *inherited,
                            const struct mpq_failure *newer)
 {

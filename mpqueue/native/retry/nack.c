@@ -6,7 +6,8 @@
  * from ever finishing. From SEPARATE_ATTEMPTS on, such items get different random delays.
  *
  * I1. A nack needs no space in the queue or on the disk.
- * I2. An item that has reached max_attempts is not delayed, because it will be dead-lettered. */
+ * I2. A failed attempt that reaches max_attempts is not followed by a delay, because the item will
+ *     be dead-lettered or retried in isolation. */
 #include "retry/nack.h"
 
 #include "shm/wait.h"

@@ -5,17 +5,20 @@
 #include "include/mpq.h"
 #include "ack/inflight.h"
 
-/* Ends a delivery, and makes the item ready after `delay_ns`. Returns MPQ_OK or MPQ_MEMORY. */
+/* Ends a delivery, and makes the item ready after `delay_ns`. With MPQ_CAUSE_NONE, the delivery
+ * does not count as an attempt. With any other cause, the delay is ignored if the item has reached
+ * max_attempts. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error);
 
 /* Returns the delay of an item whose lease expired together with others. It is 0 after the first
- * two attempts. After later attempts, it is a random time of at most lease_timeout, so that the
- * items are not delivered together again. */
+ * two attempts. After later attempts, it is the queue's backoff, limited to lease_timeout and
+ * shortened at random by up to half, so that the items are not delivered together again. */
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
 
-/* Delays a ready item if it has been in flight during several crashes and other items are in flight
- * now. Applies only if attempts are unlimited. Returns true if the item was delayed. */
+/* Delays a ready item by a random backoff if it was in flight when a consumer crashed, has had at
+ * least three attempts, and other items are in flight now. Does nothing during a peek or if
+ * attempts are limited. Returns true if the item was delayed. */
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif

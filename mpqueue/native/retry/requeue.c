@@ -1,7 +1,7 @@
 /* requeue.c - Move an in-flight item to the tail of the queue.
  *
- * The item is appended again with its original identity and attempt count. Then the original is
- * acked.
+ * The item is appended again with its original identity and attempt count, except that the count is
+ * kept below max_attempts. Then the original is acked.
  *
  * I1. The copy is durable before the original is acked. Under the durability policy `none`, the
  *     flush is deferred until just before that ack is written to the cursor file. A crash between

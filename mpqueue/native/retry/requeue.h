@@ -18,7 +18,8 @@ void mpq_move_exit(struct mpq_consumer *consumer);
 mpq_status mpq_move_detach(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_error *error);
 
-/* Undoes mpq_move_detach(). The item is in flight again, with a new lease. */
+/* Undoes mpq_move_detach(). The item is in flight again, with a new lease if leases apply. Does
+ * nothing if the consumer is closed. */
 void mpq_move_abort(struct mpq_consumer *consumer, uint64_t seq);
 
 /* Reads an item that the caller is moving. If the item has a failure history, copies the history to

@@ -80,8 +80,8 @@ static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uin
                                                           : next_seq;
 }
 
-/* Returns true if the tail passes its checksum, and neither the durable watermark nor the oldest
- * segment is beyond it. */
+/* Returns true if the tail passes its checksum, the durable watermark is not beyond the tail, and
+ * oldest_generation is at most one more than the tail's generation. */
 bool mpq_tail_is_valid(const struct mpq_control *control);
 struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *control);
 void mpq_consumer_record_write(struct mpq_control *control,

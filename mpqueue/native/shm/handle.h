@@ -150,8 +150,9 @@ void mpq_load_identity(struct mpq_queue *queue, const struct mpq_meta_slot *meta
 
 void mpq_event_post(struct mpq_queue *queue, uint32_t event);
 
-/* Returns the permission bits for a new file. They are copied from the meta file, so that the
- * effect of `chmod -R` on a queue is permanent. */
+/* Returns the permission bits for a new file. They are the read and write bits of the meta file, so
+ * that `chmod -R` on a queue also affects files that are created later. The owner always gets read
+ * and write permission. */
 mode_t mpq_file_mode(struct mpq_queue *queue);
 
 static inline bool mpq_forked(const struct mpq_queue *queue)

@@ -17,13 +17,14 @@ struct mpq_lock_wait {
 bool mpq_lock_try(struct mpq_queue *queue, const struct mpq_lock_wait *wait);
 void mpq_lock_release(struct mpq_queue *queue);
 
-/* Sleeps until the lock is released or one backoff interval has passed. Does not acquire the
- * lock. */
+/* Sleeps until the lock is released or one backoff interval has passed. Does not acquire the lock,
+ * so MPQ_OK only means that the caller should try again. Returns MPQ_LOCK_TIMEOUT once the call's
+ * deadline has passed and the wait has lasted at least MPQ_GRACE_NS. */
 mpq_status mpq_lock_sleep(struct mpq_queue *queue, struct mpq_lock_wait *wait,
                           const struct mpq_call *call, struct mpq_error *error);
 
-/* Waits for the lock and acquires it. Returns MPQ_CLOSED if the handle is closed in the
- * meantime. */
+/* Waits for the lock and acquires it. Times out like mpq_lock_sleep, and returns MPQ_CLOSED if the
+ * handle is closed during the wait. */
 mpq_status mpq_lock_acquire(struct mpq_queue *queue, const struct mpq_call *call,
                             struct mpq_error *error);
 

@@ -4,8 +4,10 @@
  * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
  * I1. Incarnations are never reused.
- * I2. Once its file lock is released, a member can no longer write to shared memory.
- * I3. Other members only test the lock. They never acquire it.
+ * I2. Once its file lock is released, a member can no longer write to shared memory. A weak lock is
+ *     the exception, so its holder is also looked up in /proc (see weak_but_alive()).
+ * I3. Other members only test the lock. A process that needs exclusive access locks the bytes of
+ *     all members at once, which succeeds only if no member holds its lock.
  * I4. If the test fails with an error, the member is assumed to be alive.
  * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
 #include "shm/member.h"

@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Returns true only if the member has certainly closed its handle or died. A member that was
- * reported dead never becomes alive again. */
+/* Returns true if the member has closed its handle or died, or if the incarnation was never
+ * assigned. Returns false if the member's lock cannot be tested. A member that was reported dead
+ * never becomes alive again. */
 bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Makes the handle a member of the queue: assigns it an incarnation and takes the file lock that
@@ -30,7 +31,8 @@ void mpq_members_sum(struct mpq_queue *queue, uint64_t *full, uint64_t *dropped)
 int64_t mpq_member_pid(struct mpq_queue *queue, uint64_t incarnation);
 
 /* Registers a call in progress, so that mpq_close waits for it. In a forked child, first joins the
- * queue. Fails if the handle is closed. After success, the caller must call mpq_exit. */
+ * queue. Fails if that join fails, the handle is closed or the control file was truncated. After
+ * success, the caller must call mpq_exit. */
 mpq_status mpq_enter(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 
 /* Like mpq_enter, but also succeeds if the control file was truncated, so that resources can be

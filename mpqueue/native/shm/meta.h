@@ -18,7 +18,8 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
  * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
-/* Writes and syncs both slots. The caller holds MPQ_BYTE_META or has exclusive access. */
+/* Writes and syncs both slots. If the control file is mapped, a failure poisons the queue. The
+ * caller holds MPQ_BYTE_META or has exclusive access. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error);
 
@@ -49,7 +50,8 @@ mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
                                       const struct mpq_call *call, struct mpq_error *error);
 
-/* Syncs the parent directory, which makes the queue directory's name durable. */
+/* Syncs the parent directory, which makes the queue directory's name durable. Returns MPQ_OK
+ * without syncing if the parent cannot be opened. */
 mpq_status mpq_sync_parent(struct mpq_queue *queue, struct mpq_error *error);
 
 #endif

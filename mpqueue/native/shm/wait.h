@@ -5,11 +5,12 @@
 #include "include/mpq.h"
 #include "base/util.h"
 
-#define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* maximum duration of a single sleep */
+#define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* the usual limit on the duration of one sleep */
 
-/* Even a non-blocking call waits this long for the header lock or the open lock, so that it does
- * not fail merely because the holder was preempted. These locks are normally held for about a
- * microsecond and a millisecond, respectively. */
+/* A blocking call waits at least this long for the header lock, the open lock or another put of the
+ * same deduplication key, even if its deadline has passed. The call thus does not fail merely
+ * because the other process was preempted. The two locks are normally held for about a microsecond
+ * and a millisecond, respectively. */
 #define MPQ_GRACE_NS (250 * MPQ_MS)
 
 struct mpq_waiter {
@@ -26,10 +27,11 @@ struct mpq_waiter mpq_wait_arm(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 /* Like mpq_wait_arm, but makes mpq_wake_some wake only one waiter instead of all of them. */
 struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Normally returns
- * MPQ_OK, MPQ_TIMEOUT or MPQ_INTERRUPTED and leaves *error unchanged. If a signal handler forks and
- * the child cannot join the queue, the child gets the status of the failed join, with *error filled
- * in. */
+/* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
+ * after any sleep, even one that timed out, or MPQ_INTERRUPTED if call->check asks to stop. Returns
+ * MPQ_TIMEOUT without sleeping if the deadline has already passed or `interval_ns` is 0. These
+ * results leave *error unchanged. If a signal handler forks and the child cannot join the queue,
+ * the child gets the status of the failed join, with *error filled in. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);

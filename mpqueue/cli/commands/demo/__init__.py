@@ -147,7 +147,10 @@ class Demo:
         self._kills[role] += process.exitcode == -signal.SIGKILL
 
     def _put_counts(self) -> tuple[int, int]:
-        """Return how many lines the producers have passed to put, and how many were stored."""
+        """Return how many lines the producers have passed to put, and how many of those returned.
+
+        A line that is put again after a restart counts twice in the first number.
+        """
         attempted, accepted = zip(*(file.read() for file in self._progress_files), strict=True)
         return sum(attempted), sum(accepted)
 

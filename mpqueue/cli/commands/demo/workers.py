@@ -82,7 +82,8 @@ class ProgressFile:
 def produce(job: Job, producer: int, stop_at: int) -> None:
     """Put this producer's lines, starting after the last accepted one.
 
-    Unless `stop_at` is negative, pause after that many lines and wait to be killed.
+    Unless `stop_at` is negative, pause and wait to be killed after the batch that brings the number
+    of accepted lines to at least `stop_at`.
     """
     progress_file = ProgressFile(job.work, producer)
     attempted, accepted = progress_file.read()
@@ -100,9 +101,10 @@ def produce(job: Job, producer: int, stop_at: int) -> None:
 
 
 def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
-    """Verify, log and ack items until the queue is sealed and empty.
+    """Verify, log and ack items until the queue is sealed and empty, or the parent exits.
 
-    Unless `stop_at` is negative, pause after that many items and wait to be killed.
+    Unless `stop_at` is negative, pause and wait to be killed after the batch that brings the log to
+    at least `stop_at` entries.
     """
     parent = os.getppid()
     log = os.open(job.log, os.O_WRONLY | os.O_APPEND)

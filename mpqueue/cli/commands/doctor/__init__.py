@@ -69,8 +69,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the findings, and return the exit code.
 
-    The code is 5 for corruption, 6 if puts or deliveries cannot proceed, 3 if the queue is sealed,
-    and otherwise 0.
+    The code is 5 for corruption or a failed internal check. Otherwise it is 6 if puts, deliveries
+    or dead-lettering are blocked, or else 3 if the queue is sealed. Other warnings leave it at 0.
     """
     advice = list(examine(args.path))
     corrupt = any(entry.level == "damage" for entry in advice)
@@ -160,7 +160,11 @@ def _awaiting_dead_letter(view: Inspection) -> Record | None:
 
 
 def _stuck_item(view: Inspection, item: Record, room: int, empty: bool) -> Advice:
-    """Explain why `item` is still queued. `room` is the unused space in the segments of `dead/`."""
+    """Explain why `item` has not been dead-lettered yet.
+
+    `room` is the number of unused bytes in the segments of `dead/`, and `empty` is true if that
+    queue has no items or does not exist.
+    """
     # The dead letter also stores the item's origin, the reason and the failure history.
     frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA
     name = f"item {item_name(item.id)}"

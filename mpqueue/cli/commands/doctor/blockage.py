@@ -1,6 +1,7 @@
 """Find the conditions under which puts are refused or items cannot be delivered.
 
-Each function yields one message per condition. A message ends with the remedy.
+Each check is a generator that yields messages, and yields nothing if it finds no problem. A message
+ends with the remedy.
 """
 
 from __future__ import annotations
@@ -45,7 +46,11 @@ def command(view: Inspection, subcommand: str, *words: str) -> str:
 
 
 def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
-    """Run every check. `now` holds the live statistics, or None if the queue awaits recovery."""
+    """Yield the messages of every check.
+
+    `now` holds the live statistics, or None if the queue awaits recovery. In that case, the checks
+    for stopped and stalled processes are skipped.
+    """
     yield from limits(view, counts, now)
     yield from _disk(view, counts, now)
     yield from _file_size_limits(view)
@@ -216,9 +221,11 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
 
 
 def try_allocation(path: Path, size: int) -> str | None:
-    """Allocate and discard an unnamed file of `size` bytes, and describe the failure, if any.
+    """Allocate and discard an unnamed file of `size` bytes in the directory `path`.
 
-    This finds the limits that statvfs() does not show, such as quotas.
+    This finds the limits that statvfs() does not show, such as quotas. Return the error and its
+    remedy if a full disk, a quota, a file size limit or an immutable directory prevents the
+    allocation. Return None on success and after any other error.
     """
     amount, user = space.amount(size), os.geteuid()
     try:
@@ -243,7 +250,7 @@ def try_allocation(path: Path, size: int) -> str | None:
 
 @contextlib.contextmanager
 def _as_owner(directory: os.stat_result) -> Iterator[None]:
-    """Switch from root to the owner of a directory, because root is exempt from quotas."""
+    """If this process is root, act as the directory's owner, because root is exempt from quotas."""
     with contextlib.ExitStack() as restore:
         if os.geteuid() == 0 and directory.st_uid != 0:
             with contextlib.suppress(OSError):  # A container may not allow the switch.
@@ -256,7 +263,10 @@ def _as_owner(directory: os.stat_result) -> Iterator[None]:
 
 
 def permissions(view: Inspection) -> Iterator[str]:
-    """Yield a message with a remedy if the mode of the directory or a file excludes its owner."""
+    """Yield a message with a remedy if the mode of the directory or a file excludes its owner.
+
+    Only the first such path is reported. Paths that root owns are not checked.
+    """
     names = ["meta", "control", "cursor", "keys", *list_segments(view.path).values()]
     for path, needed in [(view.path, 0o700), *((view.path / name, 0o600) for name in names)]:
         try:

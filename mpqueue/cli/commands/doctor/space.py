@@ -30,7 +30,7 @@ class Need(NamedTuple):
 
 
 def amount(size: int) -> str:
-    """Format a size that the user must free. It is rounded up, so that the advice is sufficient."""
+    """Format a size that the user must free, adding filesystem overhead and rounding up."""
     size += _OVERHEAD
     step = (1 << max(10, min(30, (size.bit_length() - 1) // 10 * 10))) / 10
     return output.human_bytes(math.ceil(size / step) * step)
@@ -51,7 +51,11 @@ def shortage(path: Path, need: Need) -> str | None:
 
 
 def for_segment(segment_size: int, frame_bytes: int, empty: bool) -> Need:
-    """Return what a put needs for a new segment. The file has two names while it is created."""
+    """Return what a put needs for the smallest new segment that can hold `frame_bytes`.
+
+    `empty` is true if the queue has no items. Two inodes are counted, because the file has two
+    names while it is created.
+    """
     fitting = layout.page_aligned(layout.SEGMENT_FIRST + frame_bytes)
     return Need(max(fitting, sizing.smallest_segment(segment_size, empty)), 2)
 

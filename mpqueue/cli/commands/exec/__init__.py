@@ -66,7 +66,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run commands until stopped. Exit with 9 if any item was dead-lettered."""
+    """Run commands until stopped, and return `Summary.exit_code`.
+
+    The code is 9 if an item was dead-lettered, unless a signal, corruption or an undecodable item
+    determines it.
+    """
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     if shutil.which(args.command[0]) is None:

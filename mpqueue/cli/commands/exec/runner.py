@@ -1,6 +1,7 @@
 """The supervisor of `mpqueue exec`, which runs one command per item or batch.
 
-An item is reserved only when a command can start, and stays in flight until the command exits.
+Items are reserved only when a command can start, and stay in flight until they are settled after it
+exits. If a batch is split, its parts stay in flight while they wait for their turn.
 
 The exit status of a failed batch does not identify the failing item. The runner therefore bisects
 the batch, and counts a failure only against an item that fails on its own.
@@ -91,10 +92,10 @@ class Runner(Supervisor):
             self.deliveries.release(self._batches.popleft())
 
     def finish(self) -> None:
-        """Print the summary, and wait until stderr has accepted all output."""
+        """Print the summary if this process became the consumer, and write out buffered stderr."""
         if self.has_role:
             self._relay.report(str(self.summary))
-        # After a second termination signal, try one non-blocking write and then give up.
+        # If an immediate shutdown was requested, try one non-blocking write and then give up.
         while self._relay.pending:
             self.sleep(0.0 if self.shutdown.immediate else math.inf)
             if self.shutdown.immediate:
@@ -155,7 +156,11 @@ class Runner(Supervisor):
         self._running[command.pid] = command
 
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
-        """Return the item's body, or dead-letter the item and return None if it is unusable."""
+        """Return the item's body, or dead-letter the item and return None if it is unusable.
+
+        An item is unusable if it cannot be decrypted or, with --batch, if its body contains the
+        separator of the format.
+        """
         try:
             body = item.value
         except CodecError as error:
