@@ -30,10 +30,11 @@ def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
         this_thread.check(queue, body, headers)
 
 
-def same_key(path: str) -> ValueError:
+def same_key(path: str, others_put: bool = False) -> ValueError:
     """Return the error for a retry that has the deduplication key of the original item."""
+    outcome = "only the other items were put" if others_put else "nothing was put"
     return ValueError(
         f"{path}: this put has the deduplication key of the item being processed, so it would be "
-        "discarded as a duplicate; nothing was put. Retry the item with item.nack(delay=...), or "
+        f"discarded as a duplicate; {outcome}. Retry the item with item.nack(delay=...), or "
         "put it with a different key"
     )

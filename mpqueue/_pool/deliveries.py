@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import random
 import select
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -190,7 +191,8 @@ class Deliveries:
             return
         # If this attempt reaches the queue's own max_attempts, the nack dead-letters the item and
         # keeps its failure history.
-        delay = 0.0 if last else self._delays(item)[0]
+        jitter = self._options.backoff_jitter * random.random()
+        delay = 0.0 if last else self._delays(item)[0] * (1 - jitter)
         # The queue moves the item to the dead-letter queue during a later reserve, and logs a
         # warning if that fails.
         outcome = "moving it to the dead-letter queue" if last else _retrying(delay)

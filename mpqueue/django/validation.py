@@ -69,7 +69,7 @@ def _value_problem(name: str, value: Any) -> str | None:
         if name == "codec":
             # The bytes and numpy codecs cannot encode a task. A queue's codec cannot be changed
             # later, so a queue created with one of them could never be used.
-            if value is None or registry.name_of(value).partition("+")[0] in ("bytes", "numpy"):
+            if value is None or re.split("[+:]", registry.name_of(value))[0] in ("bytes", "numpy"):
                 return f'the codec {value!r} cannot encode a task; omit the option to use "json"'
             registry.check(value)
         elif name in Options.__annotations__ and value is not None:

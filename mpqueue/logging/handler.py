@@ -7,6 +7,7 @@ waits for the disk, so that the records of several threads can share one flush.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import logging.handlers
@@ -192,8 +193,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         if pid != self._pid:
             self._reset(pid)
             # A forked child reattaches to the queue on first use. Trigger that here, so that the
-            # put's timeout does not apply to it.
-            self.queue.stats()
+            # put's timeout does not apply to it. If it fails, the put reports the error.
+            with contextlib.suppress(mpqueue.MpqueueError, OSError):
+                self.queue.stats()
         me = (pid, threading.get_ident())
         if self._busy == me:  # This thread is already inside a put.
             if len(self._deferred) < _DEFERRED_MAX:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
 
 from typing_extensions import TypeVar
 
@@ -219,7 +219,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         """
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
-        return self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
+        seqs = self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
+        if delay and keys is not None and any(map(self._is_processing, cast(list[int], seqs))):
+            raise retries.same_key(self.path, others_put=len(seqs) > 1)
+        return seqs
 
     def _put_encoded(
         self,

@@ -305,8 +305,12 @@ class SettleMixin(InFlight[T], Generic[T]):
         within = moved if to is self.queue else None
         try:
             to._put([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
-        except BaseException:
-            self._abort_commit([item.seq])
+        except BaseException as error:
+            if getattr(error, "accepted", 0):  # A signal handler raised, but the commit succeeded.
+                item._settled = True
+                self._forget([item.seq])
+            else:
+                self._abort_commit([item.seq])
             raise
         item._settled = True
         self._forget([item.seq])

@@ -233,6 +233,7 @@ def test_corruption_is_reported_skipped_and_repaired(run: Run, path: str) -> Non
     assert report["counts"]["damaged"] == 1
     assert b"CORRUPT" in run("verify", path, "--deep", code=5).stdout
     assert len(run("export", path, code=5).stdout.splitlines()) == 3
+    assert len(run("peek", path, "-n", "9", code=5).stdout.splitlines()) == 3
     dry = json.loads(run("repair", path, "--dry-run", "--json", code=5).stdout)
     assert dry["lost_items"] == 1
     run("verify", path, "--deep", code=5)

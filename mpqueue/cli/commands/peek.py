@@ -8,6 +8,7 @@ import time
 from itertools import islice
 
 from mpqueue._util.display import human_time
+from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import CodecError
@@ -32,7 +33,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print up to -n unacked items, omitting corrupt ones.
 
-    Return exit code 1 if no item was found, or 8 if one cannot be decrypted.
+    Return exit code 5 if an item was omitted, 8 if one cannot be decrypted, or 1 if none was found.
     """
     shown = 0
     code = exit_codes.OK
@@ -53,6 +54,12 @@ def run(args: argparse.Namespace) -> int:
                 print(json.dumps(json.loads(encode(record, record.body)) | marker))
             else:
                 print(_line(record))
+        if view.unreadable:
+            output.report(
+                f"{args.path}: {count(view.unreadable, 'item', 'are')} corrupt and not shown; "
+                "run `mpqueue verify --deep` for details"
+            )
+            return exit_codes.CORRUPT
     return code if shown else exit_codes.EMPTY
 
 

@@ -3,8 +3,8 @@
  * I1. Losses are counted exactly, by sequence number. Numbers that were already settled or never
  *     issued do not count.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
- * I3. Corrupt bytes that the scan finds are quarantined (copied to corrupt/), if space allows,
- *     before the scan skips them. */
+ * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
+ *     skips them. */
 #include "ack/corruption.h"
 
 #include "base/error.h"

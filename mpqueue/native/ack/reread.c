@@ -7,6 +7,7 @@
 
 #include "shm/handle.h"
 #include "log/frame.h"
+#include "log/quarantine.h"
 #include "log/segment.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
@@ -101,6 +102,10 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t generation = MPQ_POSITION_GEN(entry->position);
     const uint64_t offset = MPQ_POSITION_OFF(entry->position), extent = entry->extent;
+    const struct mpq_segment *segment = mpq_consumer_segment(consumer, generation, error);
+    if (segment != NULL)
+        mpq_quarantine(consumer->queue, segment, offset,
+                       mpq_min64(offset + extent, segment->bytes));
     mpq_settle(consumer, entry->seq, extent, MPQ_SETTLE_LOST);
     mpq_settle_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);

@@ -41,8 +41,8 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error);
 
-/* Settles the entry as lost, commits, records the loss and returns MPQ_CORRUPT. This function does
- * not quarantine the frame. */
+/* Quarantines the entry's frame, settles the entry as lost, commits, records the loss and returns
+ * MPQ_CORRUPT. */
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 

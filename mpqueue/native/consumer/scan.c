@@ -15,7 +15,6 @@
 #include "log/flush.h"
 #include "log/frame.h"
 #include "log/mark.h"
-#include "log/quarantine.h"
 #include "log/segment.h"
 #include "producer/dedup.h"
 #include "ack/ack.h"
@@ -131,7 +130,6 @@ static enum step step_published(struct mpq_consumer *consumer, struct mpq_scan_r
     }
     if (consumer->peeking)
         return stop(out, mpq_fail_peek_corrupt(queue, error));
-    mpq_quarantine(queue, out->segment, out->offset, out->offset + out->frame.extent);
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_LOST);
     return stop(out, mpq_entry_record_loss(consumer, entry, error));
 }

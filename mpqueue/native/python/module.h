@@ -193,6 +193,7 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
+    int cancellations; /* task_cancellations() when the `with` block was entered */
     char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
@@ -469,7 +470,7 @@ PyObject *retry_key_remember(struct state *state, PyObject *key, const char *pat
 /* These functions raise ValueError and return -1 if the put retries an item but would be discarded
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);
-int retry_delayed_refuse(const struct handle *handle, uint64_t seq);
+int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put);
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
 
 /* ---- delay.c */

@@ -126,7 +126,7 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
         UNLIKELY(keyed) ? dedup_claim(self, in, timeout, true, &seq, &duplicate, &ticket, &error)
                         : one_claim(self, in, timeout, &seq, &ticket, &error);
     if (UNLIKELY(duplicate && delayed) && (status == MPQ_OK || status == MPQ_FLUSH) &&
-        retry_delayed_refuse(self->handle, seq) < 0)
+        retry_delayed_refuse(self->handle, seq, false) < 0)
         return NULL;
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);

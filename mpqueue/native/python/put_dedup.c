@@ -255,8 +255,15 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     }
     PyMem_Free(buffer);
     Py_XDECREF(keys);
-    if (seqs && status == MPQ_OK)
+    if (seqs && status == MPQ_OK) {
+        for (uint32_t i = 0; seqs && i < batch->count; i++)
+            if (batch->in[i].delayed &&
+                retry_delayed_refuse(self->handle,
+                                     PyLong_AsUnsignedLongLong(PyList_GetItem(seqs, i)),
+                                     batch->count > 1) < 0)
+                Py_CLEAR(seqs);
         return seqs;
+    }
     const bool failed = seqs != NULL;
     Py_XDECREF(seqs);
     if (!failed || (status == MPQ_INTERRUPTED && done == 0))

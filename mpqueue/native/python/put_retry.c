@@ -8,16 +8,17 @@
  *   processing, and the thread is not running an event loop.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
- * I1. A refused put leaves the items of the queue unchanged. */
+ * I1. A refused put leaves the items of the queue unchanged, except that the other items of a
+ *     delayed batch are put. The error says so. */
 #include "python/module.h"
 
-static int refuse(const char *path)
+static int refuse(const char *path, bool others_put)
 {
     return FAIL(PyExc_ValueError,
                 "%s: this put has the deduplication key of the item being processed, so it would "
-                "be discarded as a duplicate; nothing was put. Retry the item with "
+                "be discarded as a duplicate; %s. Retry the item with "
                 "item.nack(delay=...), or put it with a different key",
-                path);
+                path, others_put ? "only the other items were put" : "nothing was put");
 }
 
 /* Returns the key that Item.key last returned in this thread, if it was for the queue at `path`. */
@@ -50,10 +51,10 @@ PyObject *retry_key_remember(struct state *state, PyObject *key, const char *pat
 
 int retry_key_refuse(struct state *state, PyObject *key, const char *path)
 {
-    return last_key(state, path) == key ? refuse(path) : 0;
+    return last_key(state, path) == key ? refuse(path, false) : 0;
 }
 
-int retry_delayed_refuse(const struct handle *handle, uint64_t seq)
+int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put)
 {
     /* In an event loop, the put may come from a task that has nothing to do with the item. */
     if (may_run_loop(handle->state))
@@ -61,7 +62,7 @@ int retry_delayed_refuse(const struct handle *handle, uint64_t seq)
     for (const struct item_object *item = handle->items; item; item = item->next)
         if (item->seq == seq && item->thread == PyThread_get_thread_ident() && !item->settled &&
             item->started)
-            return refuse(mpq_path(handle->queue));
+            return refuse(mpq_path(handle->queue), others_put);
     return 0;
 }
 

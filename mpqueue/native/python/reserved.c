@@ -379,6 +379,7 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct reserved_object *self = (struct reserved_object *)object;
     if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
         return NULL;
+    self->cancellations = task_cancellations(self->role->state);
     return Py_NewRef(object);
 }
 
@@ -422,6 +423,11 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
+        Py_RETURN_FALSE;
+    }
+    /* If the block caught the cancellation of a shutdown, its work may be unfinished. */
+    if (task_cancellations(self->role->state) > self->cancellations && is_shutdown(NULL)) {
+        nack_remaining(self, OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
     if (!self->settled && !self->rejected && has_unread_item(self))

@@ -15,6 +15,7 @@
 #include "log/flush.h"
 #include "log/segment.h"
 #include "producer/put.h"
+#include "ack/attempts.h"
 #include "ack/corruption.h"
 #include "ack/timer.h"
 #include "retry/item_copy.h"
@@ -82,6 +83,9 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
+    /* The limit of attempts for an item whose last attempt is unconfirmed, and otherwise 0. A copy
+     * cannot record that an item is a suspect, so it keeps one attempt instead. */
+    uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
     uint32_t count;
@@ -100,6 +104,7 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         if (copies->count != 0 && bytes > consumer->queue->segment_size / 16)
             return;
         copies->seqs[copies->count] = entry->seq;
+        copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_key(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
@@ -110,9 +115,10 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
 /* Builds an in-memory copy of item `seq`. If its frame is corrupt, settles the item as lost, saves
  * the error for the next reserve and returns MPQ_CORRUPT. */
 static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t due,
-                             struct mpq_item_copy **copy)
+                             uint32_t limit, struct mpq_item_copy **copy)
 {
-    const struct mpq_copy_args args = {.target = MPQ_COPY_TO_TAIL, .not_before = due};
+    const struct mpq_copy_args args = {
+        .target = MPQ_COPY_TO_TAIL, .not_before = due, .max_attempts = limit};
     struct mpq_failure failure; /* not copied, because it could be far larger than the item */
     struct mpq_error error;
     struct mpq_item item;
@@ -135,7 +141,8 @@ static bool build_copies(struct mpq_consumer *consumer, struct copies *copies)
     bool complete = true;
     for (uint32_t i = 0; i < copies->count; i++) {
         struct mpq_item_copy *copy = NULL;
-        if (build_copy(consumer, copies->seqs[i], copies->dues[i], &copy) == MPQ_CORRUPT)
+        if (build_copy(consumer, copies->seqs[i], copies->dues[i], copies->limits[i], &copy) ==
+            MPQ_CORRUPT)
             continue;
         complete &= copy != NULL && copy->in.delayed;
         copies->seqs[kept] = copies->seqs[i];

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import mpqueue
 from rig import run
 
 PRELUDE = """
@@ -89,3 +90,21 @@ for name, call in calls.items():
     outcomes = dict(line.split() for line in reported)
     assert len(outcomes) == 12
     assert outcomes["put"] != "ok" and outcomes["durable"] != "ok"
+
+
+def test_an_item_that_is_corrupted_before_its_retry_is_quarantined(tmp_path: Path) -> None:
+    with mpqueue.Queue(tmp_path / "spool") as q, q.consumer() as consumer:
+        q.put(b"the original body")
+        consumer.reserve().nack()
+        [segment] = [
+            path
+            for path in (tmp_path / "spool").rglob("*")
+            if path.is_file() and b"the original" in path.read_bytes()
+        ]
+        with segment.open("r+b") as file:
+            file.seek(segment.read_bytes().index(b"original"))
+            file.write(b"modified")
+        with pytest.raises(mpqueue.Corrupt):
+            consumer.reserve(0)
+    [saved] = (tmp_path / "spool" / "corrupt").iterdir()
+    assert b"the modified body" in saved.read_bytes()

@@ -75,6 +75,33 @@ static void compaction_works_in_a_full_queue(void)
     end();
 }
 
+static void a_moved_suspect_is_not_dead_lettered(void)
+{
+    start(8, 1);
+    PUT(0, LENGTH, 0);
+    PUT(1, LENGTH, 0);
+    const struct delivery job = take(0); /* It prevents isolation, so the suspect is delayed. */
+    for (int attempt = 0; attempt < 2; attempt++) {
+        const struct delivery suspect = take(1);
+        CHECK_EQ(mpq_abandon(consumer, suspect.seq, suspect.token, MPQ_CAUSE_UNKNOWN, &error),
+                 MPQ_OK);
+        CHECK_EMPTY();
+        monotonic += attempt == 0 ? 10 * SECOND : 0;
+    }
+    ack(job);
+    for (uint32_t id = 2; id < 16 * PER_SEGMENT; id++) {
+        CHECK(put_with_help(id, id % 8 == 0 ? DELAY : 0));
+        if (id % 8 != 0)
+            ack(take(id));
+    }
+    monotonic += 21 * SECOND;
+    const struct delivery moved = take(1);
+    CHECK(moved.seq > 16);
+    ack(moved);
+    CHECK_EQ(stats().dead_items, 0);
+    end();
+}
+
 enum reader { RESERVE, RANGE, PEEK };
 
 /* Checks that items 0 to count - 1 are delivered in order. The range pass nacks each of them. */
@@ -158,6 +185,7 @@ int main(void)
 {
     RUN(the_queue_is_full_only_if_its_segments_are_dense);
     RUN(compaction_works_in_a_full_queue);
+    RUN(a_moved_suspect_is_not_dead_lettered);
     RUN(items_with_one_due_time_stay_in_order);
     RUN(slow_items_do_not_fill_the_smallest_queue);
     return 0;

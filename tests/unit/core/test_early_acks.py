@@ -122,3 +122,35 @@ def test_a_block_that_catches_the_cancellation_of_a_shutdown_does_not_ack(q: Any
     with q.consumer() as consumer:
         asyncio.run(main(consumer)).result()
     assert (seen, len(q)) == ([(b"a", 1)], 1)
+
+
+def test_a_batch_that_catches_the_cancellation_of_a_shutdown_is_not_acked(
+    open_queue: OpenQueue,
+) -> None:
+    async def job(consumer: Any, started: asyncio.Event) -> None:
+        with consumer.reserve_buffer(2), suppress(asyncio.CancelledError):
+            started.set()
+            await asyncio.Event().wait()
+
+    async def main(consumer: Any) -> asyncio.Task[None]:
+        task = asyncio.create_task(job(consumer, started := asyncio.Event()))
+        await started.wait()
+        return task
+
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+    with q.consumer() as consumer:
+        asyncio.run(main(consumer)).result()
+        assert [item.attempts for item in consumer.drain(ack="on_read")] == [1, 1]
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_delayed_batch_that_retries_the_current_item_raises(q: Any, atomic: bool) -> None:
+    q.put(b"job", key="job")
+    with q.consumer() as consumer:
+        with pytest.raises(ValueError, match="other items were put"), consumer.reserve():
+            q.put_many([b"new", b"job"], keys=["new", "job"], delay=60, atomic=atomic)
+        assert len(q) == 2
+        with consumer.reserve():  # Other duplicates are still discarded silently.
+            q.put_many([b"new"], keys=["new"], delay=60, atomic=atomic)
+    assert len(q) == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import re
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -63,6 +64,13 @@ def test_the_limits_of_the_queue_apply(rig: Rig) -> None:
     rig.put("fail")
     assert rig.run() == mpqueue.Summary(failed=3, dead_lettered=1)
     assert (rig.attempts(), rig.dead()[0].attempts) == ({0: [1, 2, 3]}, 3)
+
+
+def test_retries_use_the_jitter_of_the_queue(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    rig.q.set_options(max_attempts=2, backoff=(0.1,), backoff_jitter=1)
+    rig.put(*["fail"] * 20)
+    rig.run()
+    assert len(set(re.findall("retrying in .*", caplog.text))) > 1
 
 
 def test_prefetched_jobs_do_not_wait_for_a_slow_one(rig: Rig) -> None:

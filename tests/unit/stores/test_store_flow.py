@@ -229,3 +229,17 @@ def test_a_failing_item_does_not_block_a_full_store(max_attempts: int | None, cl
         store.full = False
         clock.ahead += 60
         assert (consumer.take(0) is None) == (len(queue.dead) == 1) == bool(max_attempts)
+
+
+def test_a_move_that_commits_despite_ctrl_c_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(put: Any) -> None:
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        monkeypatch.setattr(queue, "_finish", interrupted)
+        with pytest.raises(KeyboardInterrupt), consumer.reserve() as item:
+            consumer.requeue(item)
+        assert consumer.take(0).body == b"job"
+        assert (consumer.reserve(0), len(queue)) == (None, 0)
