@@ -66,7 +66,7 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
             text = "the destination is inside the queue; choose a path outside it"
             raise FileExistsError(errno.EEXIST, text, str(target))
         snapshot, letters = _take_snapshots(queue, stack)
-        with _staging_directory(target) as directory:
+        with _naming(target), _staging_directory(target) as directory:
             if letters is not None:
                 (directory / DIRECTORY).mkdir()
                 letters.write(directory / DIRECTORY, False)
@@ -406,6 +406,17 @@ def _copy_sparse(source: int, target: int, size: int) -> None:
             raise
         end = os.lseek(source, start, os.SEEK_HOLE)
         _copy(source, target, start, end)
+
+
+@contextlib.contextmanager
+def _naming(target: Path) -> Iterator[None]:
+    """Add the destination to an error from a write, which has no file name of its own."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None and error.errno and error.strerror == os.strerror(error.errno):
+            error.filename = str(target)
+        raise
 
 
 @contextlib.contextmanager

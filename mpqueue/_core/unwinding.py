@@ -72,7 +72,7 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
     """Return whether the caller is a future's done callback, and how the future failed, if it did.
 
     A callback that asks for the future's result or exception handles a failure, like an `except`
-    block. A cancellation always counts.
+    block. A cancellation, Ctrl-C or a broken executor always counts, as an interruption.
 
     Any callback that an event loop runs outside a task is treated as a done callback. The second
     result is None if the future succeeded or the callback handles the failure.
@@ -95,9 +95,19 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
                     return True, interruption()
                 # Read the private attribute, because calling exception() would stop asyncio from
                 # logging an exception that the application never retrieved.
-                if (error := getattr(future, "_exception", None)) is not None and not handled:
+                error = getattr(future, "_exception", None)
+                if error is not None and _is_interruption(error):
+                    return True, interruption()
+                if error is not None and not handled:
                     return True, Unwinding(type(error), get_ident(), {})
     return True, None
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether a future failed because of Ctrl-C, an exit or the death of its executor."""
+    from concurrent.futures import BrokenExecutor
+
+    return not isinstance(error, Exception) or isinstance(error, BrokenExecutor)
 
 
 def interruption() -> Unwinding:

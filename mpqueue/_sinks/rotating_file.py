@@ -12,8 +12,8 @@ I1  Bytes after S come from an interrupted batch or from another program. Recove
     completes a torn one. At the first difference it continues at the end of the file.
 I2  Redelivered items up to P are already in the files, and are acked without being written.
 I3  F is rotated only when S is the full size of F, so an interrupted batch is always in one file.
-I4  F.mark has two checksummed slots. Steps 1 and 3 write the same slot, so if that slot is torn,
-    the other one still covers every acked item.
+I4  F.mark has two checksummed slots, which batches use alternately. A batch writes the same slot in
+    steps 1 and 3. If that write is torn, the other slot still covers every acked item.
 
 Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
 renames F to F.1. N never exceeds `backups`, so the oldest file is overwritten at that limit. An

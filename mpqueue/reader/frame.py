@@ -69,12 +69,12 @@ class Frame(NamedTuple):
         return acks.unsettled(self.seq, self.span)
 
     def still_unsettled(self, before: Acks, after: Acks) -> int:
-        """Return how many of this frame's unreadable items are still unsettled in `after`.
+        """Return how many of the unreadable items in this range are still unsettled in `after`.
 
-        `before` and `after` are the ack states before and after the scan. An item below the ack
-        window stores its state in its own frame, which the consumer may have deleted since. Assume
-        therefore that every such item that was settled in the meantime was one of the unreadable
-        items.
+        `before` and `after` are the ack states before and after the scan. Below the window start,
+        only an item's mark shows whether it is settled, and its segment may have been reclaimed.
+        For such a range, this method subtracts the number of marks that were settled during the
+        scan, so the result can be too low.
         """
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
             return max(0, self.unsettled(before) - (after.settled_marks - before.settled_marks))

@@ -229,7 +229,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             elif self._isolation.has_other_suspect(seq):
                 self._postpone(seq, isolation.POSTPONE_S)
             elif (extra := count - queue.max_attempts) >= 0 and (
-                delay := self._isolation.admit(seq, extra)
+                delay := self._isolation.admit(seq, extra, self._read_seq < queue._written)
             ) is not None:
                 self._postpone(seq, delay)
             else:

@@ -11,6 +11,8 @@ I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times, so a
     crashes the consumer eventually does so alone.
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
     before they are delivered alongside a suspect, because they are likely to cause another crash.
+I4  Suspects and unread items take turns, so that the pause does not grow with the number of
+    suspects.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from collections.abc import Collection
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
+_TURN_S = 2.0  # After this time, a turn ends with its current suspect.
 _DOUBLINGS_MAX = 8
 _EXCLUSION_FACTOR = 6
 
@@ -43,6 +46,8 @@ class Isolation:
         # wait for that suspect.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
+        self._turn_began = 0.0  # When the first suspect of the current turn was delivered, or 0.
+        self._next_turn = 0.0  # Until this time, unread items go before suspects.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.
         self.until = 0.0  # The monotonic time at which other items stop waiting for a suspect.
@@ -72,7 +77,7 @@ class Isolation:
         other = self._suspect != seq and self._suspect in self._in_flight
         return other and time.monotonic() < self._exclusion_end
 
-    def admit(self, seq: int, extra: int) -> float | None:
+    def admit(self, seq: int, extra: int, unread: bool) -> float | None:
         """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
 
         It may if it is alone in flight. Otherwise it may after waiting up to LIMIT_S for the other
@@ -82,11 +87,18 @@ class Isolation:
         Args:
             seq: The suspect's sequence number.
             extra: The number of attempts that it has had beyond max_attempts.
+            unread: Whether the queue has items that the consumer has not read yet.
 
         Returns:
             None to deliver the suspect, or else the delay in seconds with which to return it.
         """
         now = time.monotonic()
+        if self._turn_began and now - self._turn_began >= _TURN_S:
+            # The other items get as much time as the turn took, up to LIMIT_S.
+            self._next_turn = self._turn_began + 2 * min(now - self._turn_began, LIMIT_S)
+            self._turn_began = 0.0
+        if unread and now < self._next_turn:
+            return self._next_turn - now
         if len(self._in_flight) == 1:
             self._wait_end = 0.0
         else:
@@ -103,5 +115,6 @@ class Isolation:
                 self._suspect, self._wait_end = 0, 0.0
                 return _time_limit(extra)
         self._suspect, self._extra, self.until = seq, extra, now + _time_limit(extra)
+        self._turn_began = self._turn_began or now
         self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)
         return None

@@ -86,7 +86,7 @@ struct mpq_io {
     void *(*alloc)(mpq_io *io, size_t bytes); /* returns zeroed memory, or NULL on failure */
     void (*free)(mpq_io *io, void *memory);
     int (*spawn)(mpq_io *io, pthread_t *thread, void *(*run)(void *),
-                 void *arg); /* returns 0 or an errno value */
+                 void *arg); /* returns 0, an errno value or MPQ_SPAWN_SIMULATED */
 };
 
 /* `spawn` returns this value in a single-threaded simulation, where the new thread never runs. */

@@ -349,7 +349,9 @@ struct waiter {
     struct mpq_call call;
     struct handle *handle; /* NULL if the call does not use an open queue */
     struct role *role; /* NULL if the call does not use a consumer */
-    PyObject *producer; /* the Queue of a put without a timeout, otherwise NULL */
+    /* If the call is a put without a timeout, the Queue whose _put_blocked() method is called while
+     * it waits for space, and otherwise NULL. */
+    PyObject *producer;
     /* If a signal handler made this call, the call that the signal interrupted. Otherwise NULL. */
     struct waiter *outer;
 };

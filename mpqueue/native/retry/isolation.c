@@ -13,9 +13,12 @@
  *     that crashes the consumer is eventually the only item in flight at the crash.
  * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
  *     before they are delivered alongside a suspect, because they are likely to cause another
- *     crash. */
+ *     crash.
+ * I4. Suspects and unread items take turns, so that the pause does not grow with the number of
+ *     suspects. */
 #include "retry/isolation.h"
 
+#include "shm/control.h"
 #include "ack/attempts.h"
 #include "ack/timer.h"
 
@@ -25,6 +28,7 @@
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
 #define POSTPONE_NS (250 * MPQ_MS)
+#define TURN_NS (2000 * MPQ_MS) /* After this time, a turn ends with its current suspect. */
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
 {
@@ -76,6 +80,22 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
+/* Returns how long suspects must wait for their next turn, or 0. The other items get as much time
+ * as the previous turn took, up to ISOLATION_NS. */
+static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
+{
+    struct mpq_isolation *isolation = &consumer->isolation;
+    const uint64_t now = mpq_now(consumer), began = isolation->turn_began_ns;
+    if (began != 0 && now - began >= TURN_NS) {
+        isolation->next_turn_ns = began + 2 * mpq_min64(now - began, ISOLATION_NS);
+        isolation->turn_began_ns = 0;
+    }
+    const bool unread = consumer->read_position < mpq_tail_position(consumer->queue->control);
+    return unread && !consumer->ordered && now < isolation->next_turn_ns
+               ? isolation->next_turn_ns - now
+               : 0;
+}
+
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error)
 {
@@ -83,6 +103,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
     struct mpq_isolation *isolation = &consumer->isolation;
     if (suspect_excludes(consumer))
         return postpone(consumer, entry, POSTPONE_NS, error);
+    const uint64_t pause = time_to_next_turn(consumer);
+    if (pause != 0)
+        return postpone(consumer, entry, pause, error);
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
     } else {
@@ -102,6 +125,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
             return postpone(consumer, entry, time_limit(consumer, entry), error);
         }
     }
+    if (isolation->turn_began_ns == 0)
+        isolation->turn_began_ns = mpq_now(consumer);
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
     isolation->until_ns = deadline(consumer, time_limit(consumer, entry));

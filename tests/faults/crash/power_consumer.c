@@ -76,12 +76,13 @@ static void acks_durable(struct oracle *oracle)
     }
 }
 
-/* The oracle does not know which of the delayed items a compaction selects. */
+/* The oracle does not know which of the delayed items a compaction selects. The consumer itself may
+ * have delayed an item that was in flight during several kills. */
 static void note_compaction(struct run *run, bool interrupted)
 {
     run->compactions++;
     for (uint32_t id = 0; id < run->oracle.items; id++)
-        if (run->oracle.due[id] > run->world->clock_ns) {
+        if (run->oracle.due[id] > run->world->clock_ns || run->oracle.separable[id]) {
             /* The duplicates that earlier kills left are copied too. */
             const unsigned moves = run->oracle.moves[id];
             const unsigned copies = run->oracle.duplicated[id] ? moves + 1 : 1;

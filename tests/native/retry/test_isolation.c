@@ -251,6 +251,27 @@ static void items_whose_leases_keep_expiring_together_are_separated(void)
     end();
 }
 
+static void slow_suspects_take_turns_with_other_items(void)
+{
+    start(4, 1);
+    for (uint32_t id = 0; id < 5; id++)
+        PUT(id, 8, 0);
+    struct delivery batch[3];
+    for (uint32_t id = 0; id < 3; id++)
+        batch[id] = take(id);
+    for (uint32_t id = 0; id < 3; id++)
+        fail_as_batch(batch[id]);
+    const struct delivery slow = take(0);
+    monotonic += 3 * SECOND;
+    ack(slow);
+    ack(take(3));
+    monotonic += 3 * SECOND + DUE_UNIT;
+    ack(take(1));
+    ack(take(2));
+    ack(take(4));
+    end();
+}
+
 int main(void)
 {
     RUN(an_item_that_was_alone_is_not_retried);
@@ -265,5 +286,6 @@ int main(void)
     RUN(leases_that_expire_together_do_not_show_which_item_failed);
     RUN(a_lease_that_expires_alone_needs_no_isolation);
     RUN(items_whose_leases_keep_expiring_together_are_separated);
+    RUN(slow_suspects_take_turns_with_other_items);
     return 0;
 }

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import BrokenExecutor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -215,6 +215,15 @@ def test_a_done_callback_can_handle_the_failure(q: Any) -> None:
     future.add_done_callback(lambda done: (done.exception(), q.task_done()))
     end(future, "failed")
     assert left(q) == (2, 0)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), BrokenExecutor()], ids=repr)
+def test_a_done_callback_cannot_handle_an_interruption(q: Any, error: BaseException) -> None:
+    q.get()
+    future: Future[None] = Future()
+    future.add_done_callback(lambda done: (done.exception(), q.task_done()))
+    future.set_exception(error)
+    assert left(q) == (3, 0)
 
 
 def work(job: bytes) -> None:

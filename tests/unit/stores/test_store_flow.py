@@ -243,3 +243,16 @@ def test_a_move_that_commits_despite_ctrl_c_is_complete(monkeypatch: pytest.Monk
             consumer.requeue(item)
         assert consumer.take(0).body == b"job"
         assert (consumer.reserve(0), len(queue)) == (None, 0)
+
+
+def test_slow_suspects_take_turns_with_other_items(clock: Clock) -> None:
+    queue = StoreQueue(FaultyStore(), max_attempts=1)
+    queue.put_many([b"0", b"1", b"2", b"3"])
+    in_flight = queue.consumer().reserve_many(2)
+    with crash(queue) as queue, queue.consumer() as consumer:
+        del in_flight
+        with consumer.reserve():
+            clock.ahead += 3
+        assert consumer.take(0).body == b"2"
+        clock.ahead += 4
+        assert [consumer.take(0).body for _ in range(2)] == [b"1", b"3"]
