@@ -17,6 +17,7 @@
 #include "ack/inflight.h"
 #include "ack/fairness.h"
 #include "ack/reread.h"
+#include "ack/timer.h"
 #include "ack/window.h"
 #include "retry/compaction.h"
 #include "retry/dead_letter.h"
@@ -247,8 +248,10 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
                               struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
-    /* Check the deadlines only at the start of a batch, so that it cannot contain an item twice. */
-    if (wanted != 0 && check_pending(consumer, error))
+    /* Expire leases only at the start of a batch, so that it cannot contain an item twice. Delays
+     * are checked for every item, so that an item that is already due keeps its place. */
+    if (wanted != 0 ? check_pending(consumer, error)
+                    : consumer->delays.count != 0 && mpq_delays_expire(consumer, error) != MPQ_OK)
         return error->status;
     mpq_status status = next_ready(consumer, range, wanted, &out, error);
     if (status != MPQ_OK)

@@ -210,6 +210,25 @@ static void close_waits_for_a_requeue_in_progress(void)
     end();
 }
 
+static void an_item_that_is_already_due_keeps_its_place_in_a_batch(void)
+{
+    start(4, 0);
+    PUT(0, 8, 100 * SECOND);
+    CHECK_EMPTY();
+    for (uint32_t id = 1; id <= 3; id++)
+        PUT(id, 8, id == 2 ? SECOND : 0);
+    monotonic += 2 * SECOND;
+    struct mpq_item items[3];
+    uint32_t taken;
+    CHECK_STATUS(mpq_reserve_many_into(consumer, NULL, items, 3, 0, &taken, &error), MPQ_OK, error);
+    CHECK_EQ(taken, 3);
+    for (uint32_t id = 1; id <= 3; id++) {
+        CHECK(memcmp(items[id - 1].body, &id, sizeof id) == 0);
+        mpq_segment_release(items[id - 1].segment);
+    }
+    end();
+}
+
 int main(void)
 {
     RUN(a_delayed_item_is_skipped_until_due_and_then_delivered_in_order);
@@ -219,5 +238,6 @@ int main(void)
     RUN(a_wait_does_not_time_out_when_a_delay_ends);
     RUN(an_item_is_delayed_even_if_its_mark_cannot_be_synced);
     RUN(close_waits_for_a_requeue_in_progress);
+    RUN(an_item_that_is_already_due_keeps_its_place_in_a_batch);
     return 0;
 }
