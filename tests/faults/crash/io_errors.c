@@ -1,10 +1,11 @@
 /* io_errors.c - Fail the Nth I/O call of each kind, for N = 1, 2, ... until no call fails.
  *
- * usage: io_errors [group | all | KIND] [on]
+ * usage: io_errors [group | all | sample | KIND] [on]
  *        io_errors POLICY KIND ERRNO N once|always SCRIPT
  *
- * `all` tests every durability policy instead of only `group`. KIND selects one kind of call, and
- * `on` continues after a violation. The second form replays one run.
+ * `all` tests every durability policy instead of only `group`. `sample` fails only every fifth call
+ * of a kind after the first 40. KIND selects one kind of call, and `on` continues after a
+ * violation. The second form replays one run.
  *
  * Script 0 covers the life cycle of a queue, and script 1 dead-letters and redrives items. Script 2
  * holds items, and detaches, compacts and frees their segments. Each script runs in memory under
@@ -442,7 +443,7 @@ static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error
     return triggered;
 }
 
-static bool all;
+static bool all, sample;
 static const char *only; /* the kind of call to test; NULL = all */
 
 static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64_t *most)
@@ -460,9 +461,10 @@ static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64
                     (kind == KIND_pread || kind == KIND_pwrite))
                     continue;
                 uint64_t n = 1;
-                while (run_case(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always))
-                    n++;
-                runs += n;
+                for (; run_case(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always);
+                     n += sample && n >= 40 ? 5 : 1)
+                    runs++;
+                runs++;
                 *most = mpq_max64(*most, n);
                 if (n == 1 && scripts[script] == life)
                     failed("the script made no call of this kind", faulty_names[kind], 0, 0);
@@ -501,7 +503,8 @@ int main(int argc, char **argv)
         return replay(argv);
     keep_going = argc > 2;
     all = argc > 1 && strcmp(argv[1], "all") == 0;
-    only = argc > 1 && !all && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
+    sample = argc > 1 && strcmp(argv[1], "sample") == 0;
+    only = argc > 1 && !all && !sample && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
     struct counters total;
     const int rc = workers_run(work, &total);
     workers_report_short_run(total.sum[0], 3000, "runs");

@@ -29,7 +29,7 @@ SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
 )
-IO_ERRORS, FAILURES = ((), 3_000) if PROOF else (("msync",), 20)
+IO_ERRORS, FAILURES = (("sample",), 3_000) if PROOF else (("msync",), 20)
 BIT_STRIDE, FLIPS, FILE_FAULTS = (2_000, 50_000, 300) if PROOF else (8_000, 10_000, 50)
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]

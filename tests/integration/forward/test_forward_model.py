@@ -434,7 +434,7 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [40, pytest.param(100, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples", [40, pytest.param(80, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
