@@ -23,7 +23,7 @@ HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
 # Each seed produces 20 crash states, plus those from crashes during recovery.
 POWER_SEEDS, POWER_STATES = (900, 21_000) if PROOF else (60, 1_000)
-STEP_STRIDE, DEATHS = (70, 50_000) if PROOF else (700, 1_500)
+STEP_STRIDE, DEATHS = (40, 90_000) if PROOF else (700, 1_500)
 KILLS_PER_PATH, KILLS = (30, 1_200) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
