@@ -37,7 +37,7 @@ add_library(mpqcore STATIC
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
   recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
   recovery/sweep.c recovery/upgrade.c recovery/version.c
-  queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/set_options.c
+  queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
   queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)
 target_include_directories(mpqcore PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})

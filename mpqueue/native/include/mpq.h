@@ -303,6 +303,7 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
     uint64_t wait_position;
+    struct mpq_dedup_slot *wait_slot; /* the slot that holds that put's key */
     uint64_t wait_since_ns, lost_generation;
     struct mpq_dedup_key one_key; /* inline storage for a batch of one item */
     struct mpq_item_in one_item;

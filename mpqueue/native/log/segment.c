@@ -626,9 +626,7 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
     if (io->sync(io, mpq_dir_fd(queue)) != 0) {
         int saved = errno;
         mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
-        errno = saved;
-        mpq_status status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
-        return status == MPQ_OK ? MPQ_INTERNAL : MPQ_FLUSH_FAILED;
+        return mpq_fail_flush(queue, "the directory", saved, error);
     }
     *installed_bytes = (uint64_t)now.st_size;
     return MPQ_OK;

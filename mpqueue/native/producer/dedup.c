@@ -220,19 +220,20 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
 }
 
 static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
-                          const struct mpq_dedup_batch *keyed, struct mpq_dedup_key *key,
+                          struct mpq_dedup_batch *keyed, struct mpq_dedup_key *key,
                           uint64_t *position)
 {
     const uint64_t count = mpq_load(queue->dedup->count),
                    window = queue->initial_options.key_window;
     uint64_t number = mpq_load(*bucket_of(queue, key->hash));
     while (number != 0 && number <= count && count - number < window) {
-        const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
+        struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
         if (mpq_load(at->hash[0]) == key->hash[0] && mpq_load(at->hash[1]) == key->hash[1]) {
             *position = atomic_load(&at->position);
             key->seq = mpq_load(at->seq);
             const enum found found =
                 classify_match(queue, bounds, key->seq, *position, keyed->lost_generation);
+            keyed->wait_slot = at;
             if (found != FOUND_NONE)
                 return found;
         }
@@ -384,7 +385,11 @@ static uint64_t claimant_of(struct mpq_queue *queue, struct mpq_dedup_batch *key
     struct mpq_frame_info info;
     uint64_t claimant = 0;
     if (mpq_frame_read(queue, segment, offset, 0, &info) != MPQ_FRAME_VALID) {
-        keyed->lost_generation = generation;
+        /* The frame is corrupt, so the other put may never have finished. Forget its key, because
+         * dropping this put as a duplicate could lose the item. */
+        uint64_t position = keyed->wait_position;
+        (void)atomic_compare_exchange_strong(&keyed->wait_slot->position, &position,
+                                             MPQ_DEDUP_INVALID);
     } else if (info.code == MPQ_CLAIMED) {
         claimant = MPQ_STATE_INC(info.header.state);
         *dead = mpq_member_is_dead(queue, claimant);

@@ -1,4 +1,4 @@
-/* admin.c - Administrative operations: seal, shut down, repair and destroy.
+/* admin.c - Administrative operations: shut down, repair and destroy.
  *
  * I1. Repair and destroy require exclusive access. Each open handle locks one byte of the meta file
  *     (its membership lock). Repair and destroy hold the open lock and lock that whole byte range,
@@ -25,31 +25,6 @@
 #include "retry/dead_letter.h"
 #include "recovery/rebuild.h"
 #include "queue/open.h"
-
-static void set_sealed(struct mpq_meta_slot *meta, void *arg)
-{
-    meta->sealed = *(const uint32_t *)arg;
-}
-
-mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,
-                    struct mpq_error *error)
-{
-    mpq_status status = mpq_enter(queue, call, error);
-    if (status != MPQ_OK)
-        return status;
-    uint32_t sealed = undo ? 0 : 1;
-    status = mpq_meta_update(queue, set_sealed, &sealed, call, error);
-    if (status == MPQ_OK)
-        status = mpq_lock_acquire(queue, call, error);
-    if (status == MPQ_OK) {
-        mpq_store(queue->control->sealed, sealed);
-        mpq_lock_release(queue);
-        mpq_wake(queue, &queue->control->space_event, &queue->control->space_waiting);
-        mpq_wake(queue, &queue->control->items_event, &queue->control->items_waiting);
-    }
-    mpq_exit(queue);
-    return status;
-}
 
 bool mpq_is_shut_down(const struct mpq_queue *queue)
 {

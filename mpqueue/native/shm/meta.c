@@ -125,12 +125,19 @@ mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
             mpq_store(queue->control->files_stamp, mpq_files_stamp(queue));
         return MPQ_OK;
     }
-    if (queue->control != NULL && mpq_load(queue->control->poison_errno) == 0) {
-        uint32_t none = 0;
-        (void)atomic_compare_exchange_strong(&queue->control->poison_errno, &none, (uint32_t)errno);
-        mpq_store(queue->control->poison_stage, MPQ_STAGE_META);
-    }
     return mpq_fail_errno(error, "%s: cannot write the meta file", queue->path);
+}
+
+mpq_status mpq_meta_write_or_poison(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                    struct mpq_error *error)
+{
+    if (mpq_meta_write(queue, meta, error) == MPQ_OK)
+        return MPQ_OK;
+    const int failed = errno;
+    uint32_t none = 0;
+    if (atomic_compare_exchange_strong(&queue->control->poison_errno, &none, (uint32_t)failed))
+        mpq_store(queue->control->poison_stage, MPQ_STAGE_META);
+    return mpq_fail_flush(queue, "the meta file", failed, error);
 }
 
 mpq_status mpq_meta_update(struct mpq_queue *queue,
@@ -146,7 +153,7 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
     status = mpq_meta_read(queue, &meta, error);
     if (status == MPQ_OK) {
         change(&meta, arg);
-        status = mpq_meta_write(queue, &meta, error);
+        status = mpq_meta_write_or_poison(queue, &meta, error);
     }
     mpq_file_lock_release(queue, &lock);
     return status;
@@ -264,6 +271,18 @@ mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error)
     if (error != NULL)
         error->os_errno = failed;
     return MPQ_POISONED;
+}
+
+mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
+                          struct mpq_error *error)
+{
+    mpq_fail(error, MPQ_FLUSH_FAILED,
+             "%s: flushing %s failed: %s. The outcome of this call is unknown, and the queue now "
+             "rejects puts. Check the disk, close the queue in every process and open it again",
+             queue->path, what, strerror(failed_errno));
+    if (error != NULL)
+        error->os_errno = failed_errno;
+    return MPQ_FLUSH_FAILED;
 }
 
 mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,

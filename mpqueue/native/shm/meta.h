@@ -18,10 +18,14 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
  * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
-/* Writes and syncs both slots. If the control file is mapped, a failure poisons the queue. The
- * caller holds MPQ_BYTE_META or has exclusive access. */
+/* Writes and syncs both slots, and sets errno on failure. The caller holds MPQ_BYTE_META or has
+ * exclusive access. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,
                           struct mpq_error *error);
+
+/* Like mpq_meta_write, but a failure poisons the open queue and returns MPQ_FLUSH_FAILED. */
+mpq_status mpq_meta_write_or_poison(struct mpq_queue *queue, struct mpq_meta_slot *meta,
+                                    struct mpq_error *error);
 
 /* Reads meta, applies `change` and writes the result, all under the MPQ_BYTE_META lock. */
 mpq_status mpq_meta_update(struct mpq_queue *queue,
@@ -39,6 +43,10 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
 /* Records a failed flush, so that puts fail in every process until recovery has run. */
 void mpq_poison(struct mpq_queue *queue, int failed_errno, uint32_t stage);
 mpq_status mpq_fail_poisoned(struct mpq_queue *queue, struct mpq_error *error);
+
+/* Returns MPQ_FLUSH_FAILED for a flush of `what` that failed and has poisoned the queue. */
+mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_errno,
+                          struct mpq_error *error);
 
 /* Returns MPQ_FLUSH_FAILED for a failed attempt to make acks durable. */
 mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,

@@ -217,6 +217,34 @@ def test_long_lock_wait_is_logged_once_with_the_owner_pid(
     assert q.stats().lock_wait_max_seconds > 10
 
 
+@pytest.mark.crash
+def test_interrupted_change_of_settings_does_not_take_effect_later(
+    q: mpqueue.Queue, owner: subprocess.Popen[str]
+) -> None:
+    def interrupt_lock_wait(*_: object) -> None:
+        if q.stats().lock_waits > waits:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            raise KeyboardInterrupt
+
+    previous = signal.signal(signal.SIGALRM, interrupt_lock_wait)
+    try:
+        for change in (q.seal, lambda: q.set_options(capacity=7)):
+            waits = q.stats().lock_waits
+            signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
+            with pytest.raises(KeyboardInterrupt):
+                change()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
+    owner.kill()
+    owner.wait()
+    q.close()
+    Path(q.path, "control").unlink()  # As after a reboot, the settings now come from meta.
+    with mpqueue.Queue(q.path) as reopened:
+        assert reopened.options.capacity != 7
+        assert not reopened.stats().sealed
+
+
 # ---- The open lock
 
 

@@ -102,17 +102,20 @@ def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: i
     assert set(seen.values()) == {1}
 
 
-def test_batch_with_a_duplicate_and_the_key_of_a_dead_producer(spool: Path) -> None:
+@pytest.mark.parametrize("corruption", [b"", b"\xff"], ids=["intact", "corrupt"])
+def test_batch_with_a_duplicate_and_the_key_of_a_dead_producer(
+    spool: Path, corruption: bytes
+) -> None:
     with mpqueue.Queue(spool, key_window=16, durability="none") as queue:
         first = queue.put(b"a", key="a")
         queue.put(b"unfinished", key="b")
         # Make the second frame look claimed, but not published, by a dead producer.
         with open(spool / layout.segment_name(1), "r+b") as segment:
             segment.seek(layout.SEGMENT_FIRST + layout.frame_extent(8, 1))
-            segment.write((999 << 8 | layout.CLAIMED).to_bytes(8, "little"))
+            segment.write((999 << 8 | layout.CLAIMED).to_bytes(8, "little") + corruption)
 
         seqs = queue.put_many([b"a", b"b"], keys=["a", "b"])
 
-        with queue.consumer() as consumer:
+        with queue.consumer(on_loss=lambda _: None) as consumer:
             delivered = [(item.seq, item.body) for item in consumer.drain(ack="on_read")]
         assert delivered == [(first, b"a"), (seqs[1], b"b")]
