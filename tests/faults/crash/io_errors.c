@@ -91,6 +91,14 @@ static bool is_latched(const struct run *run, const char *name)
     return is_poisoned(run->a);
 }
 
+/* A failed write of `meta` can be recorded only in the control file. */
+static bool dead_control_is_poisoned(const struct run *run)
+{
+    const struct memory_file *file = memory_find(&run->f->world, "dead/control");
+    return file != NULL &&
+           mpq_load(((const struct mpq_control *)(const void *)file->data)->poison_errno) != 0;
+}
+
 bool write_back(enum kind kind)
 {
     return kind == KIND_msync || kind == KIND_datasync;
@@ -395,7 +403,7 @@ static void perform(struct run *run, const struct step *step)
             failed("the reported errno is not the injected one", error.message, status,
                    (uint64_t)error.os_errno);
         if (status == MPQ_FLUSH_FAILED && write_back(run->f->kind) && !is_latched(run, "meta") &&
-            !is_latched(run, "dead/meta"))
+            !is_latched(run, "dead/meta") && !dead_control_is_poisoned(run))
             failed("a failed writeback did not poison the queue", error.message, 0, 0);
         if (is_opening(step))
             check_failed_opening(run, step, &before);
