@@ -4,7 +4,8 @@ Two events let a function reach task_done() although the item has not been proce
 
 - A generator yields the value, or `__next__()` returns it. The caller may request the next value
   before it has processed this one, as explained in `mpqueue._util.yield_check`.
-- An `except` clause catches Ctrl-C or an exit, and a `finally` clause then calls task_done().
+- An `except` clause catches an exit that a signal handler raised, and a `finally` clause then calls
+  task_done(). Ctrl-C is also detected directly; see native/python/interrupts.c.
 
 Neither event leaves a trace at run time. Each get() therefore records the position of the functions
 on its stack, and task_done() searches their bytecode for a path from those positions to its own.
@@ -14,7 +15,6 @@ from __future__ import annotations
 
 import enum
 import inspect
-import threading
 from functools import lru_cache
 from types import CodeType, FrameType
 
@@ -34,23 +34,7 @@ class Verdict(enum.IntEnum):
     PLAIN = 0  # The item is finished, and later calls from the same function need no check.
     FINISHED = 1  # The item is finished.
     INTERRUPTED = 2  # The call can be reached only by catching one of _INTERRUPTS.
-    # The same call runs both after finished work and after a caught KeyboardInterrupt.
-    MAY_BE_INTERRUPTED = 3
-    YIELDS = 4  # The function can yield or return the value to its caller before task_done().
-
-
-_PROBLEMS = {
-    Verdict.YIELDS: (
-        "can yield between get() and the task_done() call at {}, which would ack as soon as the "
-        "next value is requested, even if the previous one has not been processed. Nothing was "
-        "acked. Call task_done() in the code that processes the value"
-    ),
-    Verdict.MAY_BE_INTERRUPTED: (
-        "can catch KeyboardInterrupt between get() and the task_done() call at {}, which would "
-        "ack the interrupted item. Nothing was acked. End the `except` clause with `break`, "
-        "`return` or `raise`, or move it outside the `try` statement that calls task_done()"
-    ),
-}
+    YIELDS = 3  # The function can yield or return the value to its caller before task_done().
 
 
 def _is_relevant(code: CodeType) -> bool:
@@ -78,8 +62,7 @@ class TaskFlow:
         """Return the most severe verdict for the functions on the stack of a task_done() call.
 
         Raise UnsettledItem if the call might ack an unprocessed item, because a function can yield
-        or catch KeyboardInterrupt between get() and this call. The result is therefore PLAIN,
-        FINISHED or INTERRUPTED.
+        between get() and this call. The result is therefore PLAIN, FINISHED or INTERRUPTED.
         """
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):
@@ -89,14 +72,15 @@ class TaskFlow:
             if verdict is Verdict.YIELDS:
                 # A generator that implements a context manager may yield, because it is resumed
                 # only after its caller's `with` block has ended.
-                harmless = any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2])
-            else:  # Only the main thread receives KeyboardInterrupt.
-                elsewhere = threading.current_thread() is not threading.main_thread()
-                harmless = verdict is Verdict.MAY_BE_INTERRUPTED and elsewhere
-            if verdict in _PROBLEMS and not harmless:
-                problem = _PROBLEMS[verdict].format(f"{code.co_filename}:{frame.f_lineno}")
-                raise UnsettledItem(f"{code.co_qualname}() {problem}")
-            worst = max(worst, Verdict.FINISHED if harmless else verdict)
+                if not any(f.f_code.co_name in _EXIT for f in frames[index + 1 : index + 2]):
+                    raise UnsettledItem(
+                        f"{code.co_qualname}() can yield between get() and the task_done() call at "
+                        f"{code.co_filename}:{frame.f_lineno}, which would ack as soon as the next "
+                        "value is requested, even if the previous one has not been processed. "
+                        "Nothing was acked. Call task_done() in the code that processes the value"
+                    )
+                verdict = Verdict.FINISHED
+            worst = max(worst, verdict)
         return worst
 
 
@@ -131,12 +115,6 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         return Verdict.YIELDS
     caught = flow.except_clauses(_INTERRUPTS) if len(copies) > 1 else set()
     interrupted = flow.reachable(caught, gets | copies)
-    if done in interrupted:
-        if done not in flow.reachable({0, *flow.handlers}, caught):
-            return Verdict.INTERRUPTED
-        # Report an `except KeyboardInterrupt` clause only if it can reach task_done() without
-        # calling a function, because any function might exit the program.
-        calls = {at for at, each in flow.instructions.items() if each.opname.startswith("CALL")}
-        if done in flow.reachable(flow.except_clauses({"KeyboardInterrupt"}), calls | copies):
-            return Verdict.MAY_BE_INTERRUPTED
+    if done in interrupted and done not in flow.reachable({0, *flow.handlers}, caught):
+        return Verdict.INTERRUPTED
     return Verdict.FINISHED if code.co_flags & _GENERATOR or interrupted & copies else Verdict.PLAIN

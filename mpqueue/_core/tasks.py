@@ -37,7 +37,7 @@ from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._model.stats import Stats
-from mpqueue._native import FastTasks
+from mpqueue._native import FastTasks, interrupts
 from mpqueue._util import call_stack, log
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
@@ -92,6 +92,7 @@ class _Delivery:
 class _PerThread(threading.local):
     # If the thread's last get() raised, the application's functions that were running at the time.
     failed_get: set[CodeType] | None = None
+    interrupts: int | None = None  # The value of interrupts() when the thread's last get() ended.
 
 
 class _Call(NamedTuple):
@@ -266,6 +267,7 @@ class Tasks(FastTasks):
             self._get_failed()
             raise
         self._this_thread.failed_get = None
+        self._this_thread.interrupts = interrupts()
         if queue._auto_ack:
             self._ack_in_get(item)
             self._workers[thread] = self.delivered
@@ -321,7 +323,8 @@ class Tasks(FastTasks):
         if self._interrupted or (stack.awaited and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
-            self._open_fast_path(self.consumer, get_ident(), getter, finisher, self._nowait)
+            seen = self._this_thread.interrupts or 0
+            self._open_fast_path(self.consumer, get_ident(), seen, getter, finisher, self._nowait)
 
     def _leave_fast_path(self) -> None:
         if self._nowait and not self._count:  # The fast path is closed while _count is nonzero.
@@ -351,6 +354,7 @@ class Tasks(FastTasks):
         """
         self._leave_fast_path()
         self._workers.pop(get_ident(), None)
+        self._this_thread.interrupts = interrupts()  # Ctrl-C in get() interrupts no item's work.
         # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
         in_loop = call_stack.running_loop() is not None
         self._this_thread.failed_get = None if in_loop else _application_stack()
@@ -423,7 +427,8 @@ class Tasks(FastTasks):
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)
-        if verdict is Verdict.INTERRUPTED:
+        caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
+        if caught_ctrl_c or verdict is Verdict.INTERRUPTED:
             found = unwinding.interruption()
         with self._lock:
             self._merge_fast_path()

@@ -14,7 +14,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
-from mpqueue._native import is_shutdown
+from mpqueue._native import interrupts, is_shutdown
 from mpqueue._util import blame
 from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
@@ -63,6 +63,7 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
+        self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._value: tuple[T] | None = None
         self.seq = seq
@@ -218,7 +219,7 @@ class StoreItem(Generic[T]):
         with self._consumer._lock:
             self._consumer._require(self)
         self._start()
-        self._cancellations = task_cancellations()
+        self._cancellations, self._interrupts = task_cancellations(), interrupts()
         try:
             refuse_yield()
         except UnsettledItem:
@@ -230,9 +231,10 @@ class StoreItem(Generic[T]):
         if self._settled:
             return
         if kind is None and not self._rejected:
-            if task_cancellations() > self._cancellations and is_shutdown(None):
-                # The block caught a cancellation that a shutdown caused, so its work may be
-                # unfinished. Return the item without counting an attempt.
+            canceled = task_cancellations() > self._cancellations and is_shutdown(None)
+            if canceled or interrupts() > self._interrupts:
+                # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
+                # the item without counting an attempt.
                 self._unreserve()
             else:
                 self.ack()

@@ -458,6 +458,7 @@ static int consumer_init(PyObject *object, PyObject *args, PyObject *kwargs)
         return -1;
     if (wait && wait != Py_None && timeout_parse(wait, &timeout) < 0)
         return -1;
+    interrupts_watch();
     /* Check this only after parsing, which can run Python code that calls __init__ again. */
     if (self->role || self->opening)
         return FAIL(PyExc_TypeError, "this consumer is already open");

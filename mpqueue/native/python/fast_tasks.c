@@ -7,7 +7,8 @@
  *
  * I1. While the fast path is open, `item` is the only unfinished item from get(), if there is one.
  * I2. The fast path acks only in the thread that got the item, and only while that thread is
- *     neither handling an exception nor running an event loop, in which a task may be canceled. */
+ *     neither handling an exception nor running an event loop, in which a task may be canceled.
+ * I3. After Ctrl-C, the next call goes to the general path. */
 #include "python/module.h"
 
 struct tasks_object {
@@ -18,6 +19,7 @@ struct tasks_object {
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
     unsigned long thread;
     pid_t pid;
+    unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
     /* The numbers of get() and task_done() calls that the fast path has served since it was last
      * closed. */
     uint64_t delivered, finished;
@@ -28,7 +30,7 @@ struct tasks_object {
 static bool is_open_here(const struct tasks_object *tasks)
 {
     return tasks && tasks->consumer && tasks->thread == PyThread_get_thread_ident() &&
-           tasks->pid == current_pid();
+           tasks->pid == current_pid() && tasks->interrupts == interrupts_count();
 }
 
 static bool is_handling_exception(void)
@@ -222,8 +224,9 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
     struct state *state = self->state ? self->state : (self->state = state_of(Py_TYPE(object)));
     PyObject *consumer, *caller, *finisher, *nowait;
     unsigned long thread;
-    if (!state || !PyArg_ParseTuple(args, "O!kOOO:_open_fast_path", state->consumer_type, &consumer,
-                                    &thread, &caller, &finisher, &nowait))
+    unsigned interrupts;
+    if (!state || !PyArg_ParseTuple(args, "O!kIOOO:_open_fast_path", state->consumer_type,
+                                    &consumer, &thread, &interrupts, &caller, &finisher, &nowait))
         return NULL;
     /* The fast path stays closed if `thread` is not the real thread ID. That happens under gevent,
      * which replaces threading.get_ident() with a function that identifies greenlets. */
@@ -232,6 +235,7 @@ static PyObject *tasks_open(PyObject *object, PyObject *args)
         field_replace(&self->finisher, Py_NewRef(finisher));
         field_replace(&self->nowait, Py_NewRef(nowait));
         self->thread = thread;
+        self->interrupts = interrupts;
         self->pid = current_pid();
         self->consumer = (struct consumer_object *)Py_NewRef(consumer);
     }
@@ -285,7 +289,7 @@ static void tasks_dealloc(PyObject *object)
 
 static PyMethodDef tasks_methods[] = {
     {"_open_fast_path", tasks_open, METH_VARARGS,
-     "_open_fast_path($self, consumer, thread, caller, finisher, nowait, /)\n--\n\n"
+     "_open_fast_path($self, consumer, thread, interrupts, caller, finisher, nowait, /)\n--\n\n"
      "Open the fast path for this thread. The arguments `caller`, `finisher` and `nowait` are\n"
      "code objects. `caller` may call get() directly or through `nowait`, and `finisher` may\n"
      "call task_done()."},

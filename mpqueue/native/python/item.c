@@ -193,7 +193,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->thread = UNLIKELY(item->ext_length) ? PyThread_get_thread_ident() : 0;
     self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = self->started = 0;
-    self->cancellations = 0;
+    self->stops = (struct stop_requests){0, 0};
     item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -316,7 +316,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     self->started = 1;
-    self->cancellations = task_cancellations(self->role->state);
+    self->stops = stop_requests(self->role->state);
     if (UNLIKELY(self->ext))
         self->thread = PyThread_get_thread_ident();
     if (LIKELY(item_in_flight(self))) {
@@ -364,9 +364,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (UNLIKELY(self->rejected)) {
         (void)item_abandon(self, MPQ_CAUSE_ITEM);
         self->settled = 1;
-    } else if (task_cancellations(self->role->state) > self->cancellations && is_shutdown(NULL)) {
-        /* The task was canceled for a shutdown and the `with` block caught the cancellation, so its
-         * work may be unfinished. */
+    } else if (was_stopped(self->role->state, self->stops)) {
+        /* The block caught Ctrl-C or a cancellation, so its work may be unfinished. */
         (void)item_abandon(self, MPQ_CAUSE_NONE);
         self->settled = 1;
     } else if (item_ack(self, false) < 0) {

@@ -109,6 +109,10 @@ static PyMethodDef functions[] = {
     {"is_shutdown", module_is_shutdown, METH_O,
      "Return whether an exception indicates an orderly shutdown, as mpqueue.Item defines it.\n"
      "For None, return whether asyncio.run() is stopping in an orderly way."},
+    {"watch_interrupts", module_watch_interrupts, METH_NOARGS,
+     "Start counting the signals that raise KeyboardInterrupt."},
+    {"interrupts", module_interrupts, METH_NOARGS,
+     "Return the number of counted signals in the main thread, and 0 in any other thread."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,
      "Create a named semaphore with the given mode and the value 0, unless it exists."},
     {"check_semaphore", module_check_semaphore, METH_VARARGS,

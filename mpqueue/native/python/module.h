@@ -151,6 +151,11 @@ struct consumer_object {
     char typed; /* whether items are decoded by the queue's `decode` callable */
 };
 
+struct stop_requests {
+    int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
+    unsigned interrupts; /* the value of interrupts_count() */
+};
+
 struct item_object {
     PyObject_HEAD struct role *role;
     struct item_object *next, **link; /* in handle->items; `link` points to this item */
@@ -165,7 +170,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
-    int cancellations; /* task_cancellations() when the `with` block was entered */
+    struct stop_requests stops; /* at the time that the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
@@ -193,7 +198,7 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
-    int cancellations; /* task_cancellations() when the `with` block was entered */
+    struct stop_requests stops; /* at the time that the `with` block was entered */
     char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
@@ -638,9 +643,18 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Returns the number of pending cancellation requests of the current asyncio task
- * (Task.cancelling()), or 0 outside a task. Never raises. */
-int task_cancellations(struct state *state);
+/* Returns the stop requests that the current thread and asyncio task have received so far. */
+struct stop_requests stop_requests(struct state *state);
+/* Returns true if Ctrl-C or a shutdown of asyncio has interrupted the caller since `before`, even
+ * if the resulting exception was caught. The caller's work may then be unfinished. Never raises. */
+bool was_stopped(struct state *state, struct stop_requests before);
+
+/* Starts counting the signals that raise KeyboardInterrupt (see interrupts.c). Never raises. */
+void interrupts_watch(void);
+/* Returns the number of those signals in the main thread, and 0 in any other thread. */
+unsigned interrupts_count(void);
+PyObject *module_watch_interrupts(PyObject *module, PyObject *ignored);
+PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 /* Releases each in-flight Item whose processing never started, or all of them during an orderly
  * shutdown, without counting an attempt. If another Item stays in flight while this thread is
  * handling an exception, marks the consumer as failed. Items in a Reserved batch are not affected.

@@ -379,7 +379,7 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct reserved_object *self = (struct reserved_object *)object;
     if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
         return NULL;
-    self->cancellations = task_cancellations(self->role->state);
+    self->stops = stop_requests(self->role->state);
     return Py_NewRef(object);
 }
 
@@ -425,8 +425,8 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
-    /* If the block caught the cancellation of a shutdown, its work may be unfinished. */
-    if (task_cancellations(self->role->state) > self->cancellations && is_shutdown(NULL)) {
+    /* If the block caught Ctrl-C or a cancellation, its work may be unfinished. */
+    if (was_stopped(self->role->state, self->stops)) {
         nack_remaining(self, OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }

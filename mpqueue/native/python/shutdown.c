@@ -105,7 +105,7 @@ bool is_shared_failure(PyObject *error)
     return shared;
 }
 
-int task_cancellations(struct state *state)
+static int task_cancellations(struct state *state)
 {
     if (!may_run_loop(state))
         return 0;
@@ -118,6 +118,18 @@ int task_cancellations(struct state *state)
     Py_XDECREF(task);
     Py_XDECREF(asyncio);
     return (int)result;
+}
+
+struct stop_requests stop_requests(struct state *state)
+{
+    return (struct stop_requests){task_cancellations(state), interrupts_count()};
+}
+
+bool was_stopped(struct state *state, struct stop_requests before)
+{
+    const struct stop_requests now = stop_requests(state);
+    return now.interrupts > before.interrupts ||
+           (now.cancellations > before.cancellations && is_shutdown(NULL));
 }
 
 PyObject *module_is_shutdown(PyObject *Py_UNUSED(module), PyObject *error)

@@ -272,23 +272,6 @@ def test_a_clause_that_exits_after_a_keyboard_interrupt_is_allowed(q: Any) -> No
     assert left(q) == (1, 0)
 
 
-def test_a_keyboard_interrupt_that_cannot_be_detected_is_refused(q: Any) -> None:
-    def loop() -> None:
-        running = True
-        while running:
-            job = q.get_nowait()
-            try:
-                work(job)
-            except KeyboardInterrupt:
-                running = False
-            finally:
-                q.task_done()
-
-    with pytest.raises(mpqueue.UnsettledItem, match="can catch KeyboardInterrupt"):
-        loop()
-    assert left(q) == (3, 0)
-
-
 def test_the_queue_can_be_drained_after_a_keyboard_interrupt(q: Any) -> None:
     try:
         work(b"c")

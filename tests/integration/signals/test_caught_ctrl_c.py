@@ -1,0 +1,85 @@
+"""Work that Ctrl-C interrupts is not acked, even if the application catches KeyboardInterrupt."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.stores import SqliteStore, StoreQueue
+
+
+@pytest.fixture(params=["queue", "store"])
+def q(request: pytest.FixtureRequest, spool: Path) -> Iterator[Any]:
+    native = request.param == "queue"
+    with mpqueue.Queue(spool) if native else StoreQueue(SqliteStore(spool)) as queue:
+        queue.put_many([b"a", b"b", b"c", b"interrupted", b"e", b"f"])
+        yield queue
+
+
+def work(body: bytes, number: int = signal.SIGINT) -> None:
+    with suppress(KeyboardInterrupt):
+        if body == b"interrupted":
+            signal.raise_signal(number)
+
+
+def remaining(consumer: Any) -> list[bytes]:
+    return [item.body for item in consumer.drain(ack="on_read")]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_with_block_releases_the_interrupted_item(q: Any, number: int) -> None:
+    previous = signal.signal(number, signal.default_int_handler)
+    try:
+        with q.consumer() as consumer:
+            for item in consumer.drain():
+                with item:
+                    work(item.body, number)
+            item = consumer.reserve(0)
+            assert (item.body, item.attempts, len(q)) == (b"interrupted", 1, 1)
+            item.ack()
+    finally:
+        signal.signal(number, previous)
+
+
+def test_a_batch_block_releases_its_items(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
+        q.put_many([b"a", b"interrupted"])
+        with consumer.reserve_buffer(2) as batch:
+            for body in batch:
+                work(bytes(body))
+        assert remaining(consumer) == [b"a", b"interrupted"]
+
+
+def test_task_done_keeps_only_the_interrupted_item(q: Any) -> None:
+    for _ in range(6):
+        work(q.get())
+        q.task_done()
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+def test_a_handler_that_does_not_raise_lets_the_item_finish(q: Any) -> None:
+    with q.consumer() as consumer:
+        previous = signal.signal(signal.SIGINT, lambda *_: None)
+        try:
+            for item in consumer.drain():
+                with item:
+                    work(item.body)
+        finally:
+            signal.signal(signal.SIGINT, previous)
+    assert len(q) == 0
+
+
+def test_other_threads_are_not_interrupted(q: Any) -> None:
+    with q.consumer() as consumer, ThreadPoolExecutor(1) as thread:
+        item = consumer.reserve(0)
+        thread.submit(item.__enter__).result()
+        work(b"interrupted")
+        thread.submit(item.__exit__, None, None, None).result()
+    assert len(q) == 5
