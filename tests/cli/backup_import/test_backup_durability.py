@@ -5,6 +5,7 @@ The test records what each fsync covered. As in POSIX, nothing else is considere
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -39,3 +40,21 @@ def test_a_backup_is_durable(spool: Path, tmp_path: Path, monkeypatch: pytest.Mo
     paths = [tmp_path, target, *target.rglob("*")]
     assert {target / "keys", target / "dead" / "meta"} <= set(paths)
     assert [path for path in paths if durable.get(path.stat().st_ino) != _contents(path)] == []
+
+
+@pytest.mark.parametrize("call", ["pwrite", "fsync"])
+def test_a_write_error_names_the_destination(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    monkeypatch.setattr(os, call, fail)
+    target = tmp_path / "backup"
+    with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)) as raised:
+        mpqueue.backup(spool, target)
+    assert (raised.value.errno, raised.value.filename) == (errno.EDQUOT, str(target))
+    assert list(tmp_path.iterdir()) == [spool]

@@ -255,6 +255,8 @@ def test_a_mistake_in_the_settings_is_named_and_creates_nothing(site: Site) -> N
         ({"OPTIONS": {"capacity": "10"}}, "must be an integer"),
         ({"OPTIONS": {"codec": "jsno"}}, "unknown codec"),
         ({"OPTIONS": {"codec": "bytes"}}, "cannot encode a task"),
+        ({"OPTIONS": {"codec": "numpy"}}, "cannot encode a task"),
+        ({"OPTIONS": {"codec": "numpy:<f4"}}, "cannot encode a task"),
         ({"OPTIONS": {"codec": None}}, "cannot encode a task"),
         ({"LOCATION": str(site.directory / "spool/missing")}, "create that directory"),
     ]

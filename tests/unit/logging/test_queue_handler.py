@@ -330,3 +330,24 @@ def test_a_codec_that_cannot_store_records_is_refused(spool: Path) -> None:
             with pytest.raises(ValueError, match="codec 'json'"):
                 QueueHandler(target)
         assert not queue.closed
+
+
+def test_a_child_that_cannot_reattach_reports_the_error_without_raising(
+    spool: Path, run_python: RunPython
+) -> None:
+    run_python(
+        """
+        import logging, os, sys
+        from mpqueue.logging import QueueHandler
+        log, handler, errors = logging.Logger("app"), QueueHandler(sys.argv[1]), []
+        handler.handleError = lambda record: errors.append(type(sys.exception()).__name__)
+        log.addHandler(handler)
+        if os.fork() == 0:
+            os.truncate(os.path.join(sys.argv[1], "control"), 0)
+            log.warning("cannot be put")
+            assert errors == ["QueueRemoved"], errors
+            os._exit(0)
+        os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+        """,
+        spool,
+    )
