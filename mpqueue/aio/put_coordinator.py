@@ -8,10 +8,13 @@ its loop closed cannot block the puts of a later loop.
 from __future__ import annotations
 
 import asyncio
+import copy
+from collections import OrderedDict
 from typing import Any
 
 from mpqueue._core.queue import Queue
 from mpqueue.aio.executor import ThreadPool
+from mpqueue.exceptions import Full
 
 _OWN_FLUSH = 2**64 - 1
 """The ticket of a put that needs its own flush, as under the "sync" durability policy."""
@@ -22,15 +25,55 @@ class PutCoordinator:
 
     def __init__(self, queue: Queue[Any], threads: ThreadPool) -> None:
         self.loop = asyncio.get_running_loop()
-        self.lock = asyncio.Lock()
-        """Held by the put that is waiting for free space. Later puts acquire it in FIFO order."""
-        self.waiting = 0
-        """The number of puts that hold or await the lock. Check this instead of `lock.locked()`,
-        which is briefly false between one holder and the next."""
+        self.turns: OrderedDict[asyncio.Future[None], asyncio.TimerHandle | None] = OrderedDict()
+        """The turn and timeout timer of each waiting put, in FIFO order. Only the first writes."""
+        self._expired: set[asyncio.Future[None]] = set()
+        self._full: Full | None = None
         self._queue = queue
         self._threads = threads
         self._unflushed: list[tuple[int, asyncio.Future[None]]] = []
         self._flushing = False
+
+    def join(self, deadline: float | None) -> asyncio.Future[None]:
+        """Return a future that completes when all earlier puts have left. Pass it to `leave` later.
+
+        The future raises Full if `deadline` has passed and the first put is waiting for free space.
+        An earlier put that is merely slow does not make it fail, because the queue is not full.
+        """
+        turn = self.loop.create_future()
+        timer = None
+        if not self.turns:
+            turn.set_result(None)
+        elif deadline is not None:
+            timer = self.loop.call_at(deadline, self._expire, turn)
+        self.turns[turn] = timer
+        return turn
+
+    def leave(self, turn: asyncio.Future[None]) -> None:
+        """Remove a put that has finished writing or has given up, and let the next one write."""
+        was_first = next(iter(self.turns)) is turn
+        if (timer := self.turns.pop(turn)) is not None:
+            timer.cancel()
+        self._expired.discard(turn)
+        if was_first:
+            self._full = None
+            # If the next put has already given up, it passes the turn on when it leaves.
+            if self.turns and not (following := next(iter(self.turns))).done():
+                following.set_result(None)
+
+    def report_full(self, error: Full) -> None:
+        """Record that the first put is waiting for free space, and fail the puts that timed out."""
+        self._full = error
+        while self._expired:
+            self._expire(self._expired.pop())
+
+    def _expire(self, turn: asyncio.Future[None]) -> None:
+        if turn.done():
+            return
+        if self._full is None:
+            self._expired.add(turn)
+        else:
+            turn.set_exception(copy.copy(self._full))
 
     async def flushed(self, ticket: int) -> None:
         """Wait for the disk work that a put still needs after writing its item.

@@ -79,11 +79,11 @@ class AsyncQueue(Generic[T]):
     ) -> int:
         """Put one item and wait until it is as durable as the queue's policy requires.
 
-        Puts that wait for free space complete in FIFO order, except that a put whose timeout
-        expires makes one last try out of turn. If the call is canceled while it waits behind other
-        puts, the item is not added. If it is canceled during the flush, the item is in the queue.
-        If it is canceled while waiting for free space or the header lock, the item may still be
-        added within the next 0.25 seconds.
+        Puts add their items in FIFO order, so a put can time out behind an earlier one that is
+        waiting for free space. If the call is canceled while it waits behind other puts, the item
+        is not added. If it is canceled during the flush, the item is in the queue. If it is
+        canceled while waiting for free space or the header lock, the item may still be added within
+        the next 0.25 seconds, ahead of the items of later puts.
 
         Args:
             item: A bytes-like object, or a value that the queue's codec accepts.
@@ -109,7 +109,7 @@ class AsyncQueue(Generic[T]):
             return self.queue._claim(body, headers, None, key, delay)
 
         # Do not overtake puts that are already waiting.
-        claimed = None if coordinator.waiting else try_now()
+        claimed = None if coordinator.turns else try_now()
         if claimed is None:
             # Copy a mutable body. If the put is canceled, the caller may reuse its buffer while the
             # thread is still reading it.
@@ -242,31 +242,36 @@ class AsyncQueue(Generic[T]):
 
         `try_now()` writes without blocking, or returns None. In that case, `claim(seconds)` writes
         in a thread and waits that long for free space. It is repeated until the deadline, after
-        which its Full exception propagates. If the deadline passes while earlier puts are still
-        waiting, `claim(0)` is called once, ahead of them.
+        which its Full exception propagates.
         """
         coordinator = self._get_coordinator()
-        coordinator.waiting += 1
+        turn = coordinator.join(deadline)
+        job: asyncio.Future[R] | None = None
+
+        def leave(finished: asyncio.Future[R] | None) -> None:
+            if finished is not None:
+                finished.exception()  # Keep asyncio from logging the error of a canceled put.
+            coordinator.leave(turn)
+
         try:
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await coordinator.lock.acquire()
-            except TimeoutError:
-                # Try once more, so that the queue raises its own detailed Full exception.
-                return await self._threads.start(claim, 0.0)
-            try:
-                if (claimed := try_now()) is not None:
-                    return claimed
-                while True:
-                    try:
-                        return await self._threads.start(claim, next_wait(deadline))
-                    except Full:
-                        if deadline is not None and next_wait(deadline) == 0:
-                            raise
-            finally:
-                coordinator.lock.release()
+            await turn
+            if (claimed := try_now()) is not None:
+                return claimed
+            wait = 0.0  # Later puts that time out must learn promptly that the queue is full.
+            while True:
+                job = self._threads.start(claim, wait)
+                try:
+                    await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
+                    return job.result()
+                except Full as error:
+                    if (wait := next_wait(deadline)) == 0:
+                        raise
+                    coordinator.report_full(error)
         finally:
-            coordinator.waiting -= 1
+            if job is not None and not job.done():
+                job.add_done_callback(leave)  # The thread of a canceled put may still write.
+            else:
+                leave(job)
 
     def _get_coordinator(self) -> PutCoordinator:
         coordinator = self._coordinator

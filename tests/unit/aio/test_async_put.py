@@ -360,3 +360,55 @@ def test_one_string_is_not_split_into_keys(spool: Path) -> None:
             assert len(q.queue) == 0
 
     asyncio.run(main())
+
+
+class SlowWriteQueue(mpqueue.Queue):
+    """A queue that writes the body b"slow" in a thread, and only after `resume` is set."""
+
+    def __init__(self, path: Path) -> None:
+        self.resume = threading.Event()
+        self.entered = threading.Event()
+        super().__init__(path)
+        self.put(b"first")
+
+    def _claim(self, body: bytes, headers: object, timeout: float | None, *more: object) -> Any:
+        if body == b"slow":
+            if timeout is None:
+                return None
+            self.entered.set()
+            self.resume.wait()
+        return super()._claim(body, headers, timeout, *more)
+
+
+@pytest.mark.parametrize("case", ["the later put times out", "the earlier put is canceled"])
+def test_a_put_never_overtakes_a_slow_write(spool: Path, case: str) -> None:
+    async def main() -> None:
+        handle = SlowWriteQueue(spool)
+        async with AsyncQueue(handle) as q:
+            slow = asyncio.create_task(q.put(b"slow"))
+            await asyncio.to_thread(handle.entered.wait)
+            if case == "the earlier put is canceled":
+                slow.cancel()
+                await asyncio.wait([slow])
+            later = asyncio.create_task(q.put(b"later", 0))
+            await asyncio.wait([later], timeout=0.05)  # Give the put a chance to overtake.
+            handle.resume.set()
+            assert await later == 3
+
+    asyncio.run(main())
+
+
+def test_a_put_that_times_out_does_not_overtake_a_blocked_put(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue(capacity=2)) as q, q.consumer() as c:
+            await q.put(b"first")
+            blocked = asyncio.create_task(q.put_many([b"a", b"b"]))
+            await asyncio.sleep(0)
+            for timeout in (0, 0.001):
+                with pytest.raises(mpqueue.Full) as raised:
+                    await q.put(b"later", timeout)
+                assert raised.value.reason == "capacity"
+            (await c.reserve()).ack()
+            assert await blocked == range(2, 4)
+
+    asyncio.run(main())
