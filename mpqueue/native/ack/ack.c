@@ -160,12 +160,12 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
     if (acked)
         return mpq_fail(error, MPQ_STALE,
                         "%s: item %llu was already acked, so it cannot be nacked or have its lease "
-                        "extended; nothing was changed",
+                        "extended; this item was not changed",
                         consumer->queue->path, (unsigned long long)seq);
     return mpq_fail(
         error, MPQ_STALE,
         "%s: this delivery of item %llu is stale because the item was nacked or redelivered, or "
-        "its lease expired; nothing was changed. Use the newer delivery",
+        "its lease expired; this item was not changed. Use the newer delivery",
         consumer->queue->path, (unsigned long long)seq);
 }
 
@@ -218,15 +218,20 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
     return done;
 }
 
-/* Acks every delivery that is not stale, and counts the stale ones in *bad. Returns the seq of the
- * first stale one, or 0 if there is none. */
+/* Acks every delivery that is not stale. Counts the stale ones in *bad, and flags them in `stale`
+ * unless it is NULL. Returns the seq of the first stale one, or 0 if there is none. */
 static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                         const uint64_t *tokens, uint32_t count, uint32_t *bad)
+                                         const uint64_t *tokens, uint32_t count, uint32_t *bad,
+                                         bool *stale)
 {
     uint64_t first_bad = 0;
     for (uint32_t i = 0; i < count; i++) {
-        if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK && (*bad)++ == 0)
-            first_bad = seqs[i];
+        if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK) {
+            if ((*bad)++ == 0)
+                first_bad = seqs[i];
+            if (stale != NULL)
+                stale[i] = true;
+        }
         i += ack_same_word(consumer, seqs + i + 1, tokens + i + 1, count - i - 1);
     }
     return first_bad;
@@ -243,14 +248,16 @@ mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
 }
 
 mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, const uint64_t *tokens,
-                        uint32_t count, uint32_t *bad, struct mpq_error *error)
+                        uint32_t count, bool *stale, struct mpq_error *error)
 {
-    *bad = 0;
+    uint32_t bad = 0;
+    if (stale != NULL)
+        memset(stale, 0, count * sizeof *stale);
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const uint64_t first_bad = settle_many(consumer, seqs, tokens, count, bad);
+    const uint64_t first_bad = settle_many(consumer, seqs, tokens, count, &bad, stale);
     mpq_settle_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
-    return *bad != 0 ? mpq_fail_stale(consumer, first_bad, false, error) : MPQ_OK;
+    return bad != 0 ? mpq_fail_stale(consumer, first_bad, false, error) : MPQ_OK;
 }
 
 mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,

@@ -514,10 +514,11 @@ struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mp
  * token is stale. A repeated ack succeeds for as long as the consumer remembers the delivery. */
 MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                struct mpq_error *error);
-/* Acks several deliveries. Deliveries with stale tokens are skipped and counted in *bad. If there
- * are any, returns MPQ_STALE with an error that describes the first stale delivery. */
+/* Acks several deliveries. Deliveries with stale tokens are skipped. If there are any, returns
+ * MPQ_STALE with an error that describes the first one. `stale` is NULL or an array of `count`
+ * flags, which receives whether each delivery was stale. */
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                    const uint64_t *tokens, uint32_t count, uint32_t *bad,
+                                    const uint64_t *tokens, uint32_t count, bool *stale,
                                     struct mpq_error *error);
 /* Acks the items in flight below `seq`, except those that are prefetched or whose lease has
  * expired, and sets *acked to their number. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items

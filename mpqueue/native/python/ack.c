@@ -32,11 +32,13 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     const Py_ssize_t count = Py_SIZE(items);
     PyObject *(*const at)(PyObject *, Py_ssize_t) =
         PyList_CheckExact(items) ? PyList_GetItem : PyTuple_GetItem;
-    uint64_t *numbers = PyMem_Malloc((size_t)count * (2 * sizeof *numbers + sizeof(void *)));
+    uint64_t *numbers =
+        PyMem_Malloc((size_t)count * (2 * sizeof *numbers + sizeof(void *) + sizeof(bool)));
     if (!numbers)
         return FAIL_NO_MEMORY();
     uint64_t *tokens = numbers + count;
     struct item_object **owners = (void *)(tokens + count);
+    bool *stale = (void *)(owners + count);
     /* Leave out the items that are already acked. A repeated ack must succeed, but the core rejects
      * it as stale once the ack window has moved past the item. */
     uint32_t unacked = 0;
@@ -54,12 +56,11 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
         unacked += !item->acked;
     }
     struct mpq_error error;
-    uint32_t bad = 0;
-    mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, unacked, &bad, &error);
+    mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, unacked, stale, &error);
     if (status == MPQ_OK || status == MPQ_STALE)
         for (uint32_t i = 0; i < unacked; i++) {
             owners[i]->settled = 1;
-            owners[i]->acked = status == MPQ_OK;
+            owners[i]->acked |= !stale[i];
         }
     PyMem_Free(numbers);
     if ((status == MPQ_OK || status == MPQ_STALE) && role_sync(self->role, durable) < 0)

@@ -114,6 +114,7 @@ struct handle {
      * then performs the close. */
     bool close_in_progress, close_deferred;
     struct item_object *items; /* a list of all Items, without references; see items_refund() */
+    struct reserved_object *batches; /* the same for batches */
     struct state *state;
 };
 
@@ -188,6 +189,7 @@ struct typed_object {
  * which refers to adjacent frames in a segment. See reserved.c. */
 struct reserved_object {
     PyObject_HEAD struct role *role;
+    struct reserved_object *next, **link; /* in handle->batches; `link` points to this batch */
     PyObject *data; /* a bytearray for a buffer; bytes or a View for a run */
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
@@ -619,6 +621,8 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
 size_t reserved_end(struct reserved_object *self);
 /* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
 void reserved_unreserve(struct reserved_object *self);
+/* Does the work of items_refund() for batches, whose processing always counts as started. */
+void reserved_refund(struct handle *handle, bool shutdown, bool failed);
 
 /* ---- semaphore.c */
 

@@ -33,6 +33,10 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
     if (self) {
         self->role = consumer->role;
         self->role->references++;
+        self->link = &self->role->handle->batches;
+        if ((self->next = *self->link))
+            self->next->link = &self->next;
+        *self->link = self;
     }
     return self;
 }
@@ -134,6 +138,7 @@ struct settling {
     struct mpq_error error;
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
+    size_t indexes[CHUNK]; /* positions in the batch */
 };
 
 static void settle_gathered(struct reserved_object *self, struct settling *settling)
@@ -142,9 +147,12 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
     struct mpq_error error;
     mpq_status status = MPQ_OK;
     if (settling->outcome == OUTCOME_ACK) {
-        uint32_t bad;
-        status =
-            mpq_ack_many(consumer, settling->seqs, settling->tokens, settling->count, &bad, &error);
+        bool stale[CHUNK];
+        status = mpq_ack_many(consumer, settling->seqs, settling->tokens, settling->count, stale,
+                              &error);
+        if (self->done && (status == MPQ_OK || status == MPQ_STALE))
+            for (uint32_t i = 0; i < settling->count; i++)
+                self->done[settling->indexes[i]] |= stale[i] ? DONE : ACKED;
     } else {
         for (uint32_t i = 0; i < settling->count; i++) {
             struct mpq_error one;
@@ -166,6 +174,7 @@ static void settle_gathered(struct reserved_object *self, struct settling *settl
 
 static void settle_add(struct reserved_object *self, struct settling *settling, size_t index)
 {
+    settling->indexes[settling->count] = index;
     settling->seqs[settling->count] = seq_of(self, index);
     settling->tokens[settling->count] = token_of(self, index);
     if (++settling->count == CHUNK)
@@ -297,8 +306,6 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     }
     if (settling.count)
         settle_gathered(self, &settling);
-    for (Py_ssize_t i = 0; i < count && outcome == OUTCOME_ACK && settling.status == MPQ_OK; i++)
-        self->done[positions[i]] = ACKED;
     PyMem_Free(positions);
     self->settled |= whole;
     if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
@@ -325,14 +332,37 @@ void reserved_unreserve(struct reserved_object *self)
     nack_remaining(self, OUTCOME_RELEASE);
 }
 
+/* Unlike reserved_unreserve(), this leaves `settled` unset, so that a `with` block that is still
+ * running raises ConsumerGone at its end instead of appearing to ack the batch. */
+static void release_remaining(struct reserved_object *self)
+{
+    reserved_unreserve(self);
+    self->settled = 0;
+}
+
+void reserved_refund(struct handle *handle, bool shutdown, bool failed)
+{
+    for (struct reserved_object *batch = handle->batches; batch; batch = batch->next) {
+        if (count_in_flight(batch, true) == 0)
+            continue;
+        if (shutdown)
+            release_remaining(batch);
+        else if (failed)
+            mpq_consumer_set_failed(batch->role->consumer);
+    }
+}
+
 static void reserved_dealloc(PyObject *object)
 {
     struct reserved_object *self = (struct reserved_object *)object;
+    if (self->link && (*self->link = self->next))
+        self->next->link = self->link;
     const size_t dropped = count_in_flight(self, false);
     if (dropped) {
-        nack_remaining(self, OUTCOME_ABANDON);
         PyObject *kind, *value, *traceback;
         PyErr_Fetch(&kind, &value, &traceback);
+        PyErr_NormalizeException(&kind, &value, &traceback);
+        nack_remaining(self, is_shutdown(value) ? OUTCOME_RELEASE : OUTCOME_ABANDON);
         if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
                              "%zu reserved items of %s were dropped without ack or nack and will "
                              "be delivered again; use a `with` block, or call ack() or nack()",

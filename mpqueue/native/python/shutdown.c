@@ -143,6 +143,7 @@ void items_refund(struct handle *handle)
     const bool all = is_shutdown(error);
     const bool failed = error && error != Py_None;
     Py_XDECREF(error);
+    reserved_refund(handle, all, failed);
     /* Leave each Item's `settled` flag unset, so that a later ack raises ConsumerGone. */
     for (struct item_object *item = handle->items; item; item = item->next) {
         if (item->settled || role_check(item->role, NULL) != MPQ_OK)

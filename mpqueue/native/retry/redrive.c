@@ -105,7 +105,6 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     const struct mpq_copy_args args = {.target = MPQ_COPY_TO_ORIGIN,
                                        .max_attempts = mpq_load(to->control->max_attempts)};
     struct copies copies = {.count = 0};
-    uint32_t stale;
     *moved = 0;
     mpq_status status = mpq_consumer_enter(consumer, error);
     if (status != MPQ_OK)
@@ -118,7 +117,7 @@ mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs, cons
     /* Ack the dead letters that were copied. If an ack is stale, that dead letter remains, and has
      * the same item id as its copy. */
     if (status == MPQ_OK)
-        status = mpq_ack_many(consumer, seqs, tokens, *moved, &stale, error);
+        status = mpq_ack_many(consumer, seqs, tokens, *moved, NULL, error);
     mpq_exit(from);
     return status == MPQ_STALE && *moved != 0 ? MPQ_OK : status;
 }

@@ -285,7 +285,7 @@ void consumer_consume(struct run *run)
     struct mpq_item items[16];
     struct delivery batch[16 + SLOW_MAX];
     uint64_t seqs[16 + SLOW_MAX], tokens[16 + SLOW_MAX];
-    uint32_t count = 0, acks = 0, bad = 0;
+    uint32_t count = 0, acks = 0;
     if (run->has_delays && one_in(run, 10))
         run->world->clock_ns += TICK_NS;
     /* At times, the disk has no room for a whole segment. Puts then soon fill the last one. */
@@ -316,7 +316,7 @@ void consumer_consume(struct run *run)
         run->acked_marked |= run->has_slow_items && is_marked(run, &batch[i]);
         run->oracle.ack[batch[i].id] = ATTEMPTED;
     }
-    must(run, mpq_ack_many(run->consumer, seqs, tokens, acks, &bad, &error), &error);
+    must(run, mpq_ack_many(run->consumer, seqs, tokens, acks, NULL, &error), &error);
     if (mpq_ack_needs_sync(run->consumer) || one_in(run, 6))
         sync_acks(run);
 }

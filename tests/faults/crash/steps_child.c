@@ -291,13 +291,12 @@ void op_ack_many(void *argument)
     struct run *run = argument;
     struct mpq_error error;
     uint64_t seqs[64], tokens[64];
-    uint32_t bad;
     for (uint32_t i = 0; i < run->taken; i++) {
         seqs[i] = run->items[i].seq;
         tokens[i] = run->items[i].token;
         run->shared->ack[id_of(&run->items[i])] = ATTEMPTED;
     }
-    mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, &bad, &error);
+    mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, NULL, &error);
     if (status != MPQ_OK)
         report_failure(run, status, &error);
     for (uint32_t i = 0; i < run->taken; i++)

@@ -312,7 +312,7 @@ static void take(struct worker *worker)
     struct mpq_error error;
     struct mpq_item items[16];
     uint64_t seqs[16], tokens[16];
-    uint32_t taken = 0, acks = 0, bad = 0;
+    uint32_t taken = 0, acks = 0;
     const struct ledger *ledger = worker->ledger;
     const struct mpq_control *control = worker->queue->control;
     mpq_status status =
@@ -354,7 +354,7 @@ static void take(struct worker *worker)
         }
     }
     if (acks != 0) {
-        status = mpq_ack_many(worker->consumer, seqs, tokens, acks, &bad, &error);
+        status = mpq_ack_many(worker->consumer, seqs, tokens, acks, NULL, &error);
         if (status != MPQ_OK)
             fail(worker, error.message, status);
     }

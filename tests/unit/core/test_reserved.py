@@ -403,3 +403,32 @@ def test_arrays_of_python_objects_are_rejected(q: mpqueue.Queue, dtype: Any) -> 
     assert len(q) == 0
     q.put_many([np.zeros(2, [("Order", "i8")]), np.zeros(2, "M8[s]")])
     assert len(q) == 2
+
+
+@pytest.mark.parametrize("kind", ["items", "buffer"])
+def test_an_ack_with_one_stale_item_records_the_others_as_acked(spool: Path, kind: str) -> None:
+    with mpqueue.Queue(spool) as q, q.consumer() as c:
+        q.put_many([b"a", b"b", b"c"])
+        if kind == "items":
+            items = c.reserve_many(3)
+            items[1].nack()
+        else:
+            batch = c.reserve_buffer(3)
+            batch.nack(1)
+
+        def ack(*positions: int) -> None:
+            if kind == "items":
+                c.ack_many([items[position] for position in positions])
+            else:
+                batch.ack(positions)
+
+        with pytest.raises(mpqueue.StaleItem, match=r"item 2 .* this item was not changed"):
+            ack(0, 1, 2)
+        assert len(q) == 1
+        c.reserve().ack()
+        for _ in range(20):  # Make the core forget the deliveries.
+            q.put_many([b""] * 4096)
+            c.reserve_buffer(4096).ack()
+        ack(0, 2)
+        with pytest.raises(mpqueue.StaleItem):
+            ack(1)

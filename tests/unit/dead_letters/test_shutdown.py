@@ -102,6 +102,34 @@ def test_buffer_block(open_queue: OpenQueue, error: type[BaseException], used: i
         assert [item.attempts for item in c.peek_many(2)] == [used, used]
 
 
+@pytest.mark.parametrize(("error", "used"), [(KeyboardInterrupt, 0), (KeyError, 1)])
+def test_buffer_outside_a_block(spool: Path, error: type[BaseException], used: int) -> None:
+    with pytest.raises(error), mpqueue.Queue(spool, max_attempts=9) as q, q.consumer() as c:
+        q.put_many([b"a", b"b", b"c"])
+        batch = c.reserve_buffer(3)
+        batch.ack(0)
+        raise error
+    with pytest.raises(mpqueue.ConsumerGone):
+        batch.__exit__(None, None, None)
+    assert attempts_used(partial(mpqueue.Queue, spool)) == [used, used]
+
+
+@pytest.mark.filterwarnings("ignore:.*dropped without ack")
+@pytest.mark.parametrize(("error", "used"), [(KeyboardInterrupt, 0), (KeyError, 1)])
+def test_buffer_dropped_by_an_exception(
+    open_queue: OpenQueue, error: type[BaseException], used: int
+) -> None:
+    def fail() -> None:
+        raise error
+
+    q = open_queue()
+    q.put(b"a")
+    with q.consumer() as c:
+        with pytest.raises(error):
+            print(c.reserve_buffer(1), fail())
+        assert [item.attempts for item in c.peek_many(1)] == [used]
+
+
 WORKER = """
 import mpqueue, signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
