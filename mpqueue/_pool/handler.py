@@ -11,12 +11,11 @@ import pkgutil
 import signal
 import sys
 import traceback
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._pool import job, output
+from mpqueue._pool import completion, job, output
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue.exceptions import Reject, Retry
@@ -56,12 +55,13 @@ def main(application: Application, end: WorkerEnd, method: str, inherited: outpu
 
 def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
     """Load the application, and then run jobs until the supervisor says to quit."""
-    with contextlib.closing(_Caller()) as caller:
+    with contextlib.closing(_Loop()) as loop:
         step = "run the initializer"
         try:
             # The initializer runs first, because importing the handler may depend on it.
             if application.initializer is not None:
-                caller.finish(_resolve(application.initializer)(*application.initargs))
+                result = _resolve(application.initializer)(*application.initargs)
+                completion.finish(result, loop.run, tasks=False)
             step = "load the handler"
             handler = _resolve(application.handler)
             _check_handler(handler)
@@ -74,7 +74,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         end.send(Report("ready"))
         pid = os.getpid()
         try:
-            _run_jobs(end, application.queue._bound_codec, handler, caller, files)
+            _run_jobs(end, application.queue._bound_codec, handler, loop, files)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -90,7 +90,7 @@ def _run_jobs(
     end: WorkerEnd,
     codec: Any,
     handler: Callable[..., Any],
-    caller: _Caller,
+    loop: _Loop,
     files: output.OpenFiles,
 ) -> None:
     pid, first = os.getpid(), True
@@ -109,7 +109,7 @@ def _run_jobs(
         files.start_job()
         try:
             if (result := handler(value)) is not None:
-                caller.finish(result)
+                completion.finish(result, loop.run)
             files.flush()
             # Searching the heap for compressed files is slow, so do it only once. Do it after the
             # first job, because the handler may open its file on first use.
@@ -149,7 +149,7 @@ def _traceback(error: BaseException) -> str:
     Return "" if no frame is left. A long traceback is cut to its last _DETAILS_MAX characters.
     """
     entry = error.__traceback__
-    own = (__name__, "pkgutil", "importlib", "asyncio")
+    own = (__name__, completion.__name__, "pkgutil", "importlib", "asyncio")
     while entry and entry.tb_frame.f_globals.get("__name__", "").startswith(own):
         entry = entry.tb_next
     if entry is None:
@@ -184,43 +184,22 @@ def _check_handler(handler: Callable[..., Any]) -> None:
         ) from None
 
 
-class _Caller:
-    """Waits for the awaitable or future that a handler or initializer returns.
-
-    All awaitables of a worker run in one event loop.
-    """
+class _Loop:
+    """The event loop of a worker, which is created on first use."""
 
     _runner: asyncio.Runner | None = None
 
-    def finish(self, result: object) -> None:
-        """Wait for `result` if it is an awaitable, a future or an `AsyncResult`.
+    def run(self, coroutine: Coroutine[Any, Any, object]) -> object:
+        """Run `coroutine` to completion."""
+        import asyncio
 
-        An exception from that work propagates. A generator raises TypeError.
-        """
-        if inspect.isawaitable(result):
-            import asyncio
-
-            self._runner = self._runner or asyncio.Runner()
-            # Check the awaited result too, because an async wrapper may return a coroutine without
-            # awaiting it.
-            self.finish(self._runner.run(_await(result)))
-        elif isinstance(result, Future):
-            self.finish(result.result())
-        elif (pool := sys.modules.get("multiprocessing.pool")) and isinstance(
-            result, pool.AsyncResult
-        ):
-            self.finish(result.get())
-        elif inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError("the handler returned a generator, which was never run")
+        self._runner = self._runner or asyncio.Runner()
+        return self._runner.run(coroutine)
 
     def close(self) -> None:
         """Close the event loop."""
         if self._runner is not None:
             self._runner.close()
-
-
-async def _await(result: Awaitable[object]) -> object:
-    return await result
 
 
 def _configure_process(end: WorkerEnd) -> None:

@@ -33,7 +33,9 @@ class WorkerPool(Generic[T]):
     worker process has finished it, so every job runs at least once. The outcome of the handler
     settles the item:
 
-    - Returning acks the item. If the handler returns an awaitable or a future, its outcome counts.
+    - Returning None or plain data acks the item. Returned awaitables and futures, and asyncio tasks
+      that the job started, must succeed first. A returned exception is raised, and any other
+      returned object makes the item a dead letter.
     - Raising an exception is a failed attempt. The job is retried after the backoff, or is
       dead-lettered with its traceback if it has no attempts left.
     - A crash of the worker or a timeout is also a failed attempt. The worker is replaced.

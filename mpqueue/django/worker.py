@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import pkgutil
 import socket
@@ -22,6 +21,7 @@ from django.tasks.base import DEFAULT_TASK_PRIORITY, TaskError
 from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 
+from mpqueue._pool import completion
 from mpqueue._pool.job import current_job
 from mpqueue.django import discovery
 from mpqueue.exceptions import Reject, Retry
@@ -112,11 +112,9 @@ def _call(result: TaskResult) -> None:
     task_started.send_robust(sender, task_result=result)
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
     try:
-        value = result.task.call(*context, *result.args, **result.kwargs)
-        while inspect.isawaitable(value):  # A decorator can wrap an `async def` task.
-            value = async_to_sync(_await)(value)
-        if inspect.isgenerator(value) or inspect.isasyncgen(value):
-            raise TypeError("the task returned a generator, which was never run")
+        # Task.call() would cancel the asyncio tasks that an `async def` task leaves running.
+        value = result.task.func(*context, *result.args, **result.kwargs)
+        value = completion.finish(value, async_to_sync(_await))
     except Retry:
         _finish(sender, result, TaskResultStatus.READY)
         raise

@@ -29,8 +29,11 @@ def echo(*args, **kwargs):
 
 @task
 async def echo_async(value):
-    await asyncio.sleep(0)
-    show(value, await sync_to_async(query)("SELECT 1"))
+    async def later():
+        await asyncio.sleep(0)
+        show(value, await sync_to_async(query)("SELECT 1"))
+
+    asyncio.create_task(later())  # noqa: RUF006 - The worker must wait for this task.
 
 
 @task
@@ -61,7 +64,7 @@ def misbehave(context, *actions):
         raise mpqueue.Reject("hopeless")
     if action == "crash":
         os._exit(1)
-    return object()  # A return value need not be serializable, because it is not stored.
+    return {1j}  # A return value need not be serializable, because it is not stored.
 
 
 def query(sql):

@@ -1,0 +1,168 @@
+"""Decide whether the work of a function that has returned is complete.
+
+Only plain data proves that nothing is left to do. A list of the types that stand for unfinished
+work could never be complete, so an object of an unknown type is an error.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextvars import ContextVar
+from datetime import date, time, timedelta
+from enum import Enum
+from numbers import Number
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from mpqueue.exceptions import Reject
+
+if TYPE_CHECKING:
+    import asyncio
+
+# How long a job waits for the asyncio tasks that its handler neither awaited nor returned. The wait
+# needs a limit, because a task such as a keep-alive never ends.
+TASK_WAIT_SECONDS = 10.0
+
+_SCALARS = (type(None), str, bytes, bytearray, Number, date, time, timedelta, Enum, PurePath, UUID)
+
+# The tasks of the job that the current code belongs to. A task inherits this from its creator, so
+# the tasks that a background task starts do not belong to the job that happens to be running.
+_job_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("job_tasks", default=None)
+
+
+def finish(
+    result: object, run: Callable[[Coroutine[Any, Any, Any]], object], *, tasks: bool = True
+) -> object:
+    """Wait for the work in `result`, and raise its first error. `run` runs a coroutine.
+
+    If `tasks` is true, the asyncio tasks that the work starts are part of it. Return `result`,
+    or its final value if it is an awaitable or a future.
+    """
+    if not _find_work(result):
+        return result
+    return run(_wait_with_tasks(result) if tasks else _wait(result))
+
+
+def _find_work(result: object) -> list[object]:
+    """Return the objects in `result` that are not plain data."""
+    work: list[object] = []
+    seen: dict[int, object] = {}
+    values = deque([result])
+    while values:
+        value: Any = values.popleft()
+        kind = type(value)  # isinstance() would evaluate a lazy object to get its __class__.
+        if issubclass(kind, _SCALARS) or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if issubclass(kind, BaseException) or hasattr(kind, "__await__"):
+            work.append(value)  # Either can also be a dataclass.
+        elif issubclass(kind, dict):
+            values.extend([*value, *value.values()])
+        elif issubclass(kind, list | tuple | set | frozenset):
+            values.extend(value)
+        elif dataclasses.is_dataclass(kind):
+            values.extend(getattr(value, each.name, None) for each in dataclasses.fields(kind))
+        else:
+            work.append(value)
+    return work
+
+
+async def _wait(result: object) -> object:
+    """Wait for all the work, even after an error, so that a retry does not overlap with it."""
+    errors: list[BaseException] = []
+    work = _find_work(result)
+    for value in work:  # The list grows, because a result can contain more work.
+        if isinstance(value, BaseException):
+            errors.append(value)
+            continue
+        try:
+            outcome = await _result_of(value)
+            work += _find_work(outcome)
+            if value is result:
+                result = outcome
+        except Exception as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return result
+
+
+async def _result_of(value: object) -> object:
+    import asyncio
+
+    if inspect.isawaitable(value):
+        return await value
+    if isinstance(value, Future):
+        return await asyncio.to_thread(_result_or_error, value.result)
+    if (pool := sys.modules.get("multiprocessing.pool")) and isinstance(value, pool.AsyncResult):
+        return await asyncio.to_thread(_result_or_error, value.get)
+    # A retry would repeat the side effects of the job and then return the same type.
+    raise Reject(
+        f"the function returned an object of type {type(value).__qualname__}, which may stand for "
+        "work that was never run or has not finished; finish the work, and return None or plain "
+        "data such as numbers, strings, lists and dicts"
+    )
+
+
+def _result_or_error(get: Callable[[], object]) -> object:
+    try:
+        return get()
+    except BaseException as error:  # An asyncio future cannot carry every type of exception.
+        return error
+
+
+async def _wait_with_tasks(result: object) -> object:
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    previous = loop.get_task_factory()
+    tasks: set[asyncio.Task[Any]] = set()
+
+    def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:
+        task: Any = (
+            previous(loop, coroutine, **options)
+            if previous
+            else asyncio.Task(coroutine, loop=loop, **options)
+        )
+        if _job_tasks.get() is tasks:
+            tasks.add(task)
+            task.add_done_callback(forget)
+        return task
+
+    def forget(task: asyncio.Task[Any]) -> None:
+        if not _has_unseen_error(task):
+            tasks.discard(task)
+
+    _job_tasks.set(tasks)
+    loop.set_task_factory(create_task)
+    try:
+        result = await _wait(result)
+        deadline = loop.time() + TASK_WAIT_SECONDS
+        while (pending := [task for task in tasks if not task.done()]) and loop.time() < deadline:
+            await asyncio.wait(pending, timeout=deadline - loop.time())
+    finally:
+        if loop.get_task_factory() is create_task:
+            loop.set_task_factory(previous)
+    for task in filter(_has_unseen_error, tasks):
+        task.result()
+    if pending:
+        # The tasks are not canceled. If one belongs to a connection that was opened on first use,
+        # the connection keeps working and the next attempt succeeds.
+        name = getattr(pending[0].get_coro(), "__qualname__", pending[0].get_name())
+        raise RuntimeError(
+            f"the asyncio task {name} was still running {TASK_WAIT_SECONDS:g} seconds after the "
+            "job's function returned; await or cancel the task, or close the client that owns it"
+        )
+    return result
+
+
+def _has_unseen_error(task: asyncio.Task[Any]) -> bool:
+    """Return whether `task` raised an exception that no code has retrieved."""
+    # asyncio has no public form of this flag, which causes "Task exception was never retrieved".
+    return task._log_traceback

@@ -1,0 +1,83 @@
+"""A job is acked only if the work that it returned or started has succeeded."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from pool_rig import Rig
+from pool_rig import rig as rig
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+started: list[asyncio.Task[Any]] = []
+
+
+def run(rig: Rig, handler: Any, **options: Any) -> mpqueue.Summary:
+    return rig.run(handler, processes=1, start_method="fork", **{"max_attempts": 1, **options})
+
+
+async def fail() -> None:
+    raise KeyError("broken")
+
+
+def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
+    cycle: list[object] = [1.5, {"a": (None, b"", Path())}, mpqueue.Summary()]
+    cycle.append(cycle)
+    results = {
+        "plain": lambda: cycle,
+        "finished": lambda: [ThreadPoolExecutor().submit(int), asyncio.sleep(0)],
+        "unwanted": lambda: mpqueue.Reject("unwanted"),
+        "ZeroDivisionError": lambda: {"a": [ThreadPoolExecutor().submit(divmod, 1, 0)]},
+        "KeyError": lambda: asyncio.sleep(0, [fail()]),
+        "type map": lambda: map(str, [1]),
+        "type Thread": lambda: (threading.Thread(),),
+    }
+    rig.put(*results)
+    assert run(rig, lambda value: results[value[2]]()).done == 2
+    for index, name in list(enumerate(results))[2:]:
+        assert name in rig.dead()[index].reason
+
+
+def test_the_tasks_of_a_job_decide_its_outcome(rig: Rig) -> None:
+    async def nested(action: str) -> None:
+        await asyncio.sleep(0)
+        work = fail() if action == "late" else asyncio.to_thread((rig.directory / action).touch)
+        started.append(asyncio.create_task(work))
+
+    async def handle(value: list[str]) -> None:
+        if value[2] == "handled":
+            await asyncio.gather(fail(), return_exceptions=True)
+        elif value[2] == "early":
+            await asyncio.wait([asyncio.create_task(fail())])
+        else:
+            started.append(asyncio.create_task(nested(value[2])))
+
+    rig.put("handled", "early", "late", "ok")
+    assert run(rig, handle).done == 2
+    assert sorted(rig.dead()) == [1, 2]
+    assert (rig.directory / "ok").exists()
+
+
+@pytest.mark.parametrize("first_use", [False, True])
+def test_a_long_lived_task_fails_at_most_the_attempt_that_started_it(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, first_use: bool
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0.01)
+
+    async def keep_alive() -> None:
+        while True:
+            await asyncio.create_task(asyncio.sleep(0))
+
+    async def connect(value: object = None) -> None:
+        if not started:
+            started.append(asyncio.create_task(keep_alive()))
+        await asyncio.sleep(0)
+        assert not started[0].done()
+
+    rig.put("ok", "ok")
+    summary = run(rig, connect, initializer=None if first_use else connect, max_attempts=2)
+    assert summary == mpqueue.Summary(done=2, failed=int(first_use))
