@@ -64,6 +64,7 @@ class Deliveries:
         self._monitor = monitor
         self._summary = summary
         self._stop = stop
+        self._gate = monitor.ack_gate()
         self._options = consumer.queue.options
         # The dead-letter reason of each rejected item for which there was no space, by item ID.
         self._rejected: dict[str, str] = {}
@@ -71,6 +72,7 @@ class Deliveries:
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
+        self.release(self._gate.abandon())
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
                 # This call dead-letters the items that failed their last attempt.
@@ -144,7 +146,21 @@ class Deliveries:
                 item._count_attempt()
 
     def ack(self, items: Items) -> None:
-        """Settle items whose job succeeded."""
+        """Settle items whose job succeeded, unless the gate defers their ack."""
+        if not self._gate.hold(items):
+            self._ack(items)
+
+    def settle_deferred(self, idle: bool, signalled: bool) -> bool:
+        """Ack the items that the gate no longer holds, and return whether it holds any others."""
+        try:
+            while self._gate.held and (items := self._gate.take(idle, signalled)):
+                self._ack(items)
+        except Exception as error:
+            self.release(self._gate.abandon())
+            self._stop(error)
+        return bool(self._gate.held)
+
+    def _ack(self, items: Items) -> None:
         with self._handling_errors():
             self.consumer.ack_many(items)
             self._summary.done += len(items)

@@ -30,6 +30,7 @@ from mpqueue.exceptions import ConsumerBusy
 PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
 
 _ROLE_POLL_S = 0.1
+_DEFERRED_POLL_S = 0.01  # The kernel has no event for data leaving a pipe.
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
 
@@ -140,10 +141,14 @@ class Supervisor(ABC):
         exhausted, wake_at = False, math.inf
         if not (self.has_role or self.stopping) and self.ready() and not self._take_role(now):
             wake_at = now + _ROLE_POLL_S
+        deferred = False
         if self.has_role:
+            deferred = self.deliveries.settle_deferred(not self.busy(), self.shutdown.requested)
             wake_at = self.monitor.update(self.summary)
             exhausted = not self.stopping and self.dispatch()
-        if not self.busy() and (
+        if deferred and not self.shutdown.immediate and self._grace_remains(now):
+            wake_at = min(wake_at, now + _DEFERRED_POLL_S)
+        elif not self.busy() and (
             self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
         ):
             return False
@@ -151,6 +156,10 @@ class Supervisor(ABC):
         # readable while all children are busy, and the loop would spin.
         self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
         return True
+
+    def _grace_remains(self, now: float) -> bool:
+        # `_grace_ends` is reset to infinity when the grace period ends.
+        return not self.stopping or self.policy.grace is None or now < self._grace_ends < math.inf
 
     def _take_role(self, now: float) -> bool:
         try:

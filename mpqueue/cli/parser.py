@@ -69,6 +69,20 @@ mpqueue exec jobs -j 4 -- ./handle.sh
 _UNITS = "Write times as 50ms, 10s, 5m, 1h or 7d, and sizes as 64K, 16M or 1G."
 
 
+class _StoreOnce(argparse._StoreAction):
+    """Stores an option's value, and refuses a second one, which would silently replace the first.
+
+    A number or a choice may be repeated, so that a caller can override a script's setting.
+    """
+
+    def __call__(self, parser: Any, namespace: Any, value: Any, option: str | None = None) -> None:
+        setting = self.choices or self.metavar in ("N", "SIZE", "TIME", "TIME,...")
+        if option and not setting and self in parser.given:
+            raise argparse.ArgumentError(self, "given more than once; pass only one value")
+        parser.given.add(self)
+        super().__call__(parser, namespace, value, option)
+
+
 class Parser(argparse.ArgumentParser):
     """An argument parser whose help includes examples and groups the subcommands."""
 
@@ -77,9 +91,12 @@ class Parser(argparse.ArgumentParser):
         self.subcommands: dict[str, Parser] = {}
         self.examples = ""
         self.runs_command = False
+        self.given: set[argparse.Action] = set()
+        self.register("action", None, _StoreOnce)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse `args`. If `runs_command` is set, the words after "--" become `command`."""
+        self.given.clear()
         if not self.runs_command:
             return super().parse_known_args(args, namespace)
         words = list(args)

@@ -4,6 +4,8 @@
 The data cannot show the format: a newline may separate two items or belong to one. `get` therefore
 announces the format with a POSIX record lock on the pipe. The lock does not affect other programs.
 The lock's offset encodes the format and the process ID, so that several writers can share a pipe.
+
+In the same way, `put` and `import` announce themselves to an `exec` or `work` that writes to them.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ _FORMATS = (*_OPTIONS, AMBIGUOUS)
 # lock.
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
+_STORES = _FIRST - 2
+_PARTIAL = _FIRST - 4
 _FLOCK = struct.Struct("hhqqi4x")
 
 
@@ -32,6 +36,27 @@ def announce(descriptor: int, form: str) -> None:
     offset = _FIRST + _FORMATS.index(form) * _PIDS + os.getpid()
     with contextlib.suppress(OSError):  # Some sandboxes do not support locks on pipes.
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
+
+
+def announce_reader(descriptor: int, partial: bool = False) -> None:
+    """Announce that this process stores what it reads from a pipe.
+
+    `partial` says that it holds the start of an item, which it cannot store yet.
+    """
+    with contextlib.suppress(OSError):
+        fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _STORES)
+        operation = fcntl.LOCK_SH | fcntl.LOCK_NB if partial else fcntl.LOCK_UN
+        fcntl.lockf(descriptor, operation, 1, _PARTIAL)
+
+
+def reader_stores(descriptor: int) -> bool:
+    """Return whether `put` or `import` reads the pipe."""
+    return _locked(descriptor, _STORES, 1)
+
+
+def reader_has_partial_item(descriptor: int) -> bool:
+    """Return whether `put` or `import` has removed input from the pipe that it has not stored."""
+    return _locked(descriptor, _PARTIAL, 1)
 
 
 def check(descriptor: int, form: str) -> None:
@@ -49,12 +74,16 @@ def check(descriptor: int, form: str) -> None:
 
 def _announced(descriptor: int, first: int, count: int) -> bool:
     """Return whether one of `count` formats, starting at index `first`, has been announced."""
-    query = _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, _FIRST + first * _PIDS, count * _PIDS, 0)
+    return _locked(descriptor, _FIRST + first * _PIDS, count * _PIDS)
+
+
+def _locked(descriptor: int, offset: int, length: int) -> bool:
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0)
     try:
         kind, _, start, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
     except OSError:
         return False
-    return bool(kind != fcntl.F_UNLCK and start >= _FIRST)
+    return bool(kind != fcntl.F_UNLCK and start >= _PARTIAL)
 
 
 def _problem(written: str, form: str) -> str:

@@ -18,6 +18,7 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
 
 CHUNK = 1 << 20
+_ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 
 def is_stream(descriptor: int) -> bool:
@@ -39,6 +40,7 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
+            pipe_format.announce_reader(descriptor)
             peek = _pipe_peeker(descriptor, stack)
         elif stat.S_ISSOCK(mode):
             peek = _socket_peeker(descriptor, stack)
@@ -51,6 +53,9 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
         while chunk := peek(CHUNK):
             pipe_format.check(descriptor, form)
             yield chunk
+            if stat.S_ISFIFO(mode):
+                partial = form == "file" or not chunk.endswith(_ENDINGS.get(form, b""))
+                pipe_format.announce_reader(descriptor, partial)
             # Check that the pipe still starts with the chunk. Otherwise this would discard input
             # that was never stored.
             if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:

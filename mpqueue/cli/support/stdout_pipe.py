@@ -34,26 +34,27 @@ class Reader:
     """The reader of stdout. `exists` is false if stdout is neither a pipe nor a socket."""
 
     def __init__(self) -> None:
-        self._descriptor = sys.stdout.fileno()
-        mode = os.fstat(self._descriptor).st_mode
+        self.descriptor = sys.stdout.fileno()
+        mode = os.fstat(self.descriptor).st_mode
         self._socket = stat.S_ISSOCK(mode)
         self._reported = False
-        self.exists = self._socket or stat.S_ISFIFO(mode)
+        self.is_pipe = stat.S_ISFIFO(mode)
+        self.exists = self._socket or self.is_pipe
 
     def announce(self, form: str) -> None:
         """Tell a `put` or `import` at the other end of a pipe which format is being written."""
-        if self.exists and not self._socket:
-            pipe_format.announce(self._descriptor, form)
+        if self.is_pipe:
+            pipe_format.announce(self.descriptor, form)
 
     def make_room(self, size: int) -> None:
         """Try to enlarge the pipe so that a write of `size` bytes fits in it.
 
         A larger write would block, and a signal could then leave part of an item in the pipe.
         """
-        if self.exists and not self._socket and size > select.PIPE_BUF:
+        if self.is_pipe and size > select.PIPE_BUF:
             with contextlib.suppress(OSError, OverflowError):  # The system limits the size.
-                if size > fcntl.fcntl(self._descriptor, fcntl.F_GETPIPE_SZ):
-                    fcntl.fcntl(self._descriptor, fcntl.F_SETPIPE_SZ, size)
+                if size > fcntl.fcntl(self.descriptor, fcntl.F_GETPIPE_SZ):
+                    fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, size)
 
     def unread(self) -> int:
         """Return the number of unread bytes in a pipe.
@@ -61,7 +62,7 @@ class Reader:
         For a socket, return 0 if all output has been read, and `sys.maxsize` otherwise.
         """
         request = termios.TIOCOUTQ if self._socket else termios.FIONREAD
-        size = int(struct.unpack("i", fcntl.ioctl(self._descriptor, request, bytes(4)))[0])
+        size = int(struct.unpack("i", fcntl.ioctl(self.descriptor, request, bytes(4)))[0])
         # When the reader closes a socket, its unread data is discarded and the size drops to 0. The
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 
-from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.monitor import AckGate, Monitor
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import arguments
+from mpqueue.cli.support import arguments, stdout_pipe
+from mpqueue.cli.support.deferred_acks import PipeGate
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.watchdog import watchdog
 
@@ -58,6 +60,12 @@ class ServiceMonitor(Monitor):
 
     def __init__(self) -> None:
         self._notifier = Notifier()
+
+    def ack_gate(self) -> AckGate:
+        with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
+            if (reader := stdout_pipe.Reader()).is_pipe:
+                return PipeGate(reader)
+        return AckGate()
 
     def output_stalled(self) -> bool:
         return watchdog.stdout_stalled

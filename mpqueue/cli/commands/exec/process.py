@@ -15,6 +15,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
+_BLOCK = 4096
 PREFIX = b"MPQUEUE_H_"
 VARIABLES = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
 _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
@@ -71,6 +72,11 @@ class Command(Child):
         """Start the process, or raise OSError."""
         self.items = items
         self._reaper = reaper
+        self.input_offset = 0
+        """The file offset at which the command left its stdin. `finish` sets it."""
+        self.last_item_offset = 0
+        """The offset of the last item in stdin."""
+        self._stdin = -1
         self.pipe = relay.open_pipe()
         try:
             # Pass the input in an in-memory file, because writing to a pipe would block the
@@ -78,6 +84,8 @@ class Command(Child):
             with open(descriptors.anonymous_file("mpqueue-item"), "wb") as stdin:
                 stdin.write(body)
                 stdin.seek(0)
+                if len(items) > 1:
+                    self._stdin = os.dup(stdin.fileno())
                 self._process = subprocess.Popen(
                     argv,
                     stdin=stdin,
@@ -91,6 +99,8 @@ class Command(Child):
                 )
         except BaseException:
             relay.close_pipe(self.pipe)
+            if self._stdin >= 0:
+                os.close(self._stdin)
             raise
         finally:
             os.close(self.pipe.writing)
@@ -103,6 +113,14 @@ class Command(Child):
         flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
         return os.waitid(os.P_PID, self.pid, flags) is not None
 
+    def skipped_items(self) -> bool:
+        """Return whether the finished command stopped reading before the last item of its batch.
+
+        An offset at a block boundary proves nothing. It is 0 if the command has mapped its input or
+        opened /dev/stdin, and `tac` reads the first block last.
+        """
+        return self.input_offset % _BLOCK != 0 and self.input_offset <= self.last_item_offset
+
     def finish(self) -> int:
         """Reap the process and return its exit status, or the negated number of a fatal signal.
 
@@ -112,5 +130,9 @@ class Command(Child):
         if self.timed_out or self.canceled:
             self.signal(signal.SIGKILL)
         self.pipe.read()
+        if self._stdin >= 0:
+            self.input_offset = os.lseek(self._stdin, 0, os.SEEK_CUR)
+            os.close(self._stdin)
+            self._stdin = -1
         self._reaper.toggle(self.pid)
         return self._process.wait()

@@ -143,7 +143,8 @@ class Runner(Supervisor):
             variables = item_environment(items[0])
         else:
             variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
-        stdin = self._input(bodies)
+        parts = self._input(bodies)
+        stdin = parts[0] if len(parts) == 1 else b"".join(parts)
         environ = {**self._environ, **variables}
         self.deliveries.begin(items)
         try:
@@ -151,6 +152,7 @@ class Runner(Supervisor):
         except OSError as error:
             self._could_not_start(items, error)
             return
+        command.last_item_offset = len(stdin) - len(parts[-1])
         if self.policy.timeout is not None:
             command.deadline = time.monotonic() + self.policy.timeout
         self._running[command.pid] = command
@@ -176,16 +178,16 @@ class Runner(Supervisor):
             return None
         return body
 
-    def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> bytes | memoryview:
-        """Return the command's stdin: a single raw body, or the items in the requested format."""
+    def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
+        """Return the parts of stdin: a single raw body, or each item in the requested format."""
         form = self._args.format
         if form is None and self._args.batch is None:
-            return next(iter(bodies.values()))
+            return list(bodies.values())
         # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
         # the decrypted items in an unencrypted queue.
         fields = {"codec": str(self.queue.options.codec)} if self._args.key_file else {}
         encode = framing.encoder(form or "lines", self.queue.uuid, **fields)
-        return b"".join([encode(item, bytes(body)) for item, body in bodies.items()])
+        return [encode(item, bytes(body)) for item, body in bodies.items()]
 
     def _could_not_start(self, items: Items, error: OSError) -> None:
         if error.errno == errno.E2BIG:  # This item's headers do not fit in the environment.
@@ -212,6 +214,14 @@ class Runner(Supervisor):
             self.deliveries.release(items)
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
+        elif code == 0 and command.skipped_items():
+            self.deliveries.release(items)
+            text = (
+                f"exec: {self._args.command[0]} exited with status 0 after reading only "
+                f"{command.input_offset} bytes of its batch; make it read all of stdin, or omit "
+                f"--batch; {_describe_kept(items)}"
+            )
+            self.stop(exit_codes.UsageError(text))
         elif code == 0:
             self.deliveries.ack(items)
         elif code in RETRY:
