@@ -1,24 +1,21 @@
 """Decide whether the work of a function that has returned is complete.
 
-Only plain data proves that nothing is left to do. A list of the types that stand for unfinished
-work could never be complete, so an object of an unknown type is an error.
+A function can return before its work is done: it can return a future or a lazy iterator, or leave
+asyncio tasks running. The job must not be acked in that case.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
-import sys
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextvars import ContextVar
-from datetime import date, time, timedelta
-from enum import Enum
-from numbers import Number
-from pathlib import PurePath
+from multiprocessing.pool import AsyncResult
+from multiprocessing.process import BaseProcess
+from subprocess import Popen
+from threading import Thread
 from typing import TYPE_CHECKING, Any
-from uuid import UUID
 
 from mpqueue.exceptions import Reject
 
@@ -29,7 +26,8 @@ if TYPE_CHECKING:
 # needs a limit, because a task such as a keep-alive never ends.
 TASK_WAIT_SECONDS = 10.0
 
-_SCALARS = (type(None), str, bytes, bytearray, Number, date, time, timedelta, Enum, PurePath, UUID)
+# The modules whose iterators do their work only when they are consumed, such as `map`.
+_LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 
 # The tasks of the job that the current code belongs to. A task inherits this from its creator, so
 # the tasks that a background task starts do not belong to the job that happens to be running.
@@ -50,27 +48,33 @@ def finish(
 
 
 def _find_work(result: object) -> list[object]:
-    """Return the objects in `result` that are not plain data."""
+    """Return the objects in `result` that stand for unfinished or failed work."""
     work: list[object] = []
-    seen: dict[int, object] = {}
+    seen: set[int] = set()
     values = deque([result])
     while values:
         value: Any = values.popleft()
         kind = type(value)  # isinstance() would evaluate a lazy object to get its __class__.
-        if issubclass(kind, _SCALARS) or id(value) in seen:
+        if id(value) in seen:
             continue
-        seen[id(value)] = value
-        if issubclass(kind, BaseException) or hasattr(kind, "__await__"):
-            work.append(value)  # Either can also be a dataclass.
-        elif issubclass(kind, dict):
-            values.extend([*value, *value.values()])
+        seen.add(id(value))
+        if issubclass(kind, dict):
+            values.extend(value.values())
         elif issubclass(kind, list | tuple | set | frozenset):
             values.extend(value)
-        elif dataclasses.is_dataclass(kind):
-            values.extend(getattr(value, each.name, None) for each in dataclasses.fields(kind))
-        else:
+        elif _is_work(value, kind):
             work.append(value)
     return work
+
+
+def _is_work(value: Any, kind: type) -> bool:
+    if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
+        return True
+    if issubclass(kind, Popen):
+        return value.poll() is None
+    if issubclass(kind, Thread | BaseProcess):
+        return bool(value.is_alive())
+    return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)
 
 
 async def _wait(result: object) -> object:
@@ -100,13 +104,12 @@ async def _result_of(value: object) -> object:
         return await value
     if isinstance(value, Future):
         return await asyncio.to_thread(_result_or_error, value.result)
-    if (pool := sys.modules.get("multiprocessing.pool")) and isinstance(value, pool.AsyncResult):
+    if isinstance(value, AsyncResult):
         return await asyncio.to_thread(_result_or_error, value.get)
     # A retry would repeat the side effects of the job and then return the same type.
     raise Reject(
-        f"the function returned an object of type {type(value).__qualname__}, which may stand for "
-        "work that was never run or has not finished; finish the work, and return None or plain "
-        "data such as numbers, strings, lists and dicts"
+        f"the function returned an object of type {type(value).__qualname__}, whose work was never "
+        "run or has not finished; consume it or wait for it before returning"
     )
 
 

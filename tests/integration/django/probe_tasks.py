@@ -64,7 +64,7 @@ def misbehave(context, *actions):
         raise mpqueue.Reject("hopeless")
     if action == "crash":
         os._exit(1)
-    return {1j}  # A return value need not be serializable, because it is not stored.
+    return object()  # A return value need not be serializable, because it is not stored.
 
 
 def query(sql):

@@ -1,6 +1,7 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -25,16 +26,16 @@ async def fail() -> None:
 
 
 def test_the_returned_value_decides_the_outcome(rig: Rig) -> None:
-    cycle: list[object] = [1.5, {"a": (None, b"", Path())}, mpqueue.Summary()]
+    cycle: list[object] = [1.5, {"a": (None, b"", Path())}, object()]
     cycle.append(cycle)
     results = {
-        "plain": lambda: cycle,
+        "plain": lambda: [cycle, sqlite3.connect(":memory:").execute("SELECT 1")],
         "finished": lambda: [ThreadPoolExecutor().submit(int), asyncio.sleep(0)],
         "unwanted": lambda: mpqueue.Reject("unwanted"),
         "ZeroDivisionError": lambda: {"a": [ThreadPoolExecutor().submit(divmod, 1, 0)]},
         "KeyError": lambda: asyncio.sleep(0, [fail()]),
         "type map": lambda: map(str, [1]),
-        "type Thread": lambda: (threading.Thread(),),
+        "type _MainThread": lambda: (threading.main_thread(),),
     }
     rig.put(*results)
     assert run(rig, lambda value: results[value[2]]()).done == 2

@@ -102,9 +102,9 @@ def test_exit_functions_and_subprocesses_get_the_grace_period(
     ("handler", "grace", "message"),
     [
         (lambda _: kept.append(subprocess.Popen(["sleep", "60"])), 0.3, "killed"),
-        (lambda _: kept.append(atexit.register(time.sleep, 60)), 0.05, "did not exit in time"),
-        (lambda _: kept.append(atexit.register(int, "x")), None, "raised ValueError"),
-        (lambda _: kept.append(atexit.register(os._exit, 3)), None, "exit status 3"),
+        (lambda _: atexit.register(time.sleep, 60), 0.05, "did not exit in time"),
+        (lambda _: atexit.register(int, "x"), None, "raised ValueError"),
+        (lambda _: atexit.register(os._exit, 3), None, "exit status 3"),
         (lambda _: kept.append(gzip.open("/dev/full", "wb")), None, "No space"),
     ],
 )
