@@ -290,7 +290,7 @@ CONTROL = Layout(
     "durable_bytes:Q flush_recent_ns:Q flushed_at_ns:Q torn_items:Q recovered_at_most:Q "
     "recoveries:Q "
     "~items_event:I items_waiting:I ~space_event:I space_waiting:I refused_bytes:Q "
-    "refused_dead_seq:Q "
+    "refused_dead_seq:Q isolated_until_ns:Q "
     "~flush_event:2I flush_waiting:2I ~segment_event:I segment_waiting:I "
     "large_body_generation:Q "
     "~next_incarnation:Q takeovers:Q segments_made:Q segments_reused:Q segments_removed:Q "

@@ -13,12 +13,14 @@ I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as lon
     before they are delivered alongside a suspect, because they are likely to cause another crash.
 I4  Suspects and unread items take turns, so that the pause does not grow with the number of
     suspects.
+I5  A long job, which is an item that stays in flight for longer than a suspect waits, pauses
+    delivery only once. While it is in flight, no suspect can be alone, so none blocks others.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Mapping
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
@@ -35,10 +37,10 @@ class Isolation:
     """Decides when an item suspected of a crash, and the items after it, may be delivered.
 
     Args:
-        in_flight: A live view of the sequence numbers that are in flight.
+        in_flight: A live view of the deliveries in flight by sequence number, oldest first.
     """
 
-    def __init__(self, in_flight: Collection[int]) -> None:
+    def __init__(self, in_flight: Mapping[int, object]) -> None:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
@@ -46,6 +48,7 @@ class Isolation:
         # wait for that suspect.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
+        self._long_job: tuple[int, object] = (0, object())  # In flight when that wait ended.
         self._turn_began = 0.0  # When the first suspect of the current turn was delivered, or 0.
         self._next_turn = 0.0  # Until this time, unread items go before suspects.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
@@ -99,9 +102,10 @@ class Isolation:
             self._turn_began = 0.0
         if unread and now < self._next_turn:
             return self._next_turn - now
-        if len(self._in_flight) == 1:
+        alone = len(self._in_flight) == 1
+        if alone:
             self._wait_end = 0.0
-        else:
+        elif self._in_flight.get(self._long_job[0]) is not self._long_job[1]:
             # All suspects use the same deadline to wait for the items in flight. Otherwise, one
             # long job would pause all deliveries for LIMIT_S once for each suspect.
             self._wait_end = self._wait_end or now + LIMIT_S
@@ -109,12 +113,15 @@ class Isolation:
             if self._waiting:
                 self.until = self._wait_end
                 return 0.0
-            # Delay a suspect that has failed again while another item is still in flight. It would
-            # otherwise be retried in a tight loop until that item is finished.
-            if seq == self._suspect and extra > self._extra:
-                self._suspect, self._wait_end = 0, 0.0
-                return _time_limit(extra)
-        self._suspect, self._extra, self.until = seq, extra, now + _time_limit(extra)
+            self._long_job = next(iter(self._in_flight.items()))
+        # Delay a suspect that has failed again while a long job is still in flight. It would
+        # otherwise be retried in a tight loop until that job is finished.
+        if not alone and seq == self._suspect and extra > self._extra:
+            self._suspect, self._wait_end = 0, 0.0
+            return _time_limit(extra)
+        self._suspect, self._extra = seq, extra
+        # A suspect that is not alone blocks only briefly, which keeps other items out of its batch.
+        self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
         self._turn_began = self._turn_began or now
         self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)
         return None

@@ -189,6 +189,38 @@ def test_a_process_that_others_wait_for(
             os.pwrite(control.fileno(), bytes(8), layout.CONTROL.offset(field))
 
 
+def test_delivery_that_is_paused_for_a_suspect(spool: Path) -> None:
+    with mpqueue.Queue(spool, max_attempts=1) as q, q.consumer() as consumer:
+        q.put_many([b"healthy", b"bad"])
+        consumer.reserve_buffer(2).nack()
+        suspect = consumer.reserve(0)
+        assert suspect is not None
+        assert consumer.reserve(0) is None
+        assert "settle the 1 item in flight" in _blocked(spool)
+        suspect.ack()
+        consumer.reserve_buffer(2).nack()
+        assert consumer.reserve(0) is None
+        assert [letter.body for letter in q.dead] == [b"bad"]
+
+
+def test_a_failing_item_without_backoff(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with mpqueue.Queue(spool, backoff=(0,)) as q, q.consumer() as consumer:
+        q.put_many([b"bad", b"healthy"])
+
+        def fail(_: object = None) -> bytes:
+            item = consumer.reserve(0)
+            assert item is not None
+            item.nack()
+            return item.body
+
+        assert [fail(), fail()] == [b"bad", b"bad"]
+        monkeypatch.setattr(blockage, "_STALL_S", 0.05)
+        monkeypatch.setattr(blockage.time, "sleep", fail)
+        remedy = _blocked(spool).split("`")[1]
+        assert main(shlex.split(remedy)[1:]) == 0
+        assert b"healthy" in [fail(), fail()]
+
+
 def test_a_stopped_consumer(spool: Path) -> None:
     mpqueue.Queue(spool).close()
     script = (

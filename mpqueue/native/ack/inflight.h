@@ -37,6 +37,8 @@ struct mpq_isolation { /* see retry/isolation.c */
      * finish. */
     uint64_t exclusion_end_ns;
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
+    /* A delivery that was still in flight when that wait ended, or 0 and 0. */
+    uint64_t long_job_seq, long_job_token;
     uint64_t turn_began_ns; /* when the first suspect of the current turn was delivered, or 0 */
     uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
     uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */

@@ -156,7 +156,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
                                           struct mpq_scan_result *out, struct mpq_error *error)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
-    isolation->blocking = mpq_isolation_blocks(consumer);
+    mpq_isolation_set_blocking(consumer, mpq_isolation_blocks(consumer));
     if (isolation->blocking)
         return MPQ_EMPTY;
     isolation->waiting = false;
@@ -171,7 +171,7 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
             return mpq_fail_memory(consumer, error);
         if (!entry->confirmed) {
             status = mpq_isolate(consumer, entry, error);
-            isolation->blocking = status == MPQ_EMPTY;
+            mpq_isolation_set_blocking(consumer, status == MPQ_EMPTY);
             if (status != MPQ_AGAIN)
                 return status;
         } else if (!mpq_dead_letter_schedule(consumer, entry)) {

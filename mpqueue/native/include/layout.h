@@ -662,6 +662,9 @@ struct mpq_control {
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been settled since. It is only used for diagnosis. */
     _Atomic uint64_t refused_dead_seq;
+    /* The monotonic time until which the consumer withholds ready items because of a suspect (see
+     * retry/isolation.c), or 0. It is only used for diagnosis. */
+    _Atomic uint64_t isolated_until_ns;
     _Alignas(MPQ_LINE) _Atomic uint32_t flush_event[2]; /* indexed by the flush ticket's parity */
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;

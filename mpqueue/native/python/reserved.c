@@ -296,6 +296,9 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     }
     if (whole && outcome == OUTCOME_NACK && self->settled && refuse_settled(self, "nack"))
         return -1;
+    /* A nack of several items does not say which of them failed. */
+    if (outcome == OUTCOME_NACK && (whole ? count_in_flight(self, false) : (size_t)count) > 1)
+        settling.outcome = OUTCOME_ABANDON;
     if (whole)
         settle_all(self, &settling);
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -572,6 +575,8 @@ static PyMethodDef reserved_methods[] = {
      "Return items to the queue after a failed attempt.\n\n"
      "Each item is delivered again after the queue's `backoff`. If the arguments are invalid,\n"
      "an enclosing `with` block nacks the remaining items instead of acking them.\n\n"
+     "If one call nacks several items, any of them may have caused the failure. Those that\n"
+     "reach `max_attempts` are therefore retried alone before they become dead letters.\n\n"
      "Args:\n"
      "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
      "        all items that have not been acked or nacked.\n\n"

@@ -15,7 +15,9 @@
  *     before they are delivered alongside a suspect, because they are likely to cause another
  *     crash.
  * I4. Suspects and unread items take turns, so that the pause does not grow with the number of
- *     suspects. */
+ *     suspects.
+ * I5. A long job, which is an item that stays in flight for longer than a suspect waits, pauses
+ *     delivery only once. While it is in flight, no suspect can be alone, so none blocks others. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -49,6 +51,15 @@ bool mpq_isolation_blocks(struct mpq_consumer *consumer)
     return MPQ_UNLIKELY(isolation->until_ns != 0) && consumer->in_flight != 0 &&
            (isolation->waiting || suspect_in_flight(consumer)) &&
            mpq_now(consumer) < isolation->until_ns;
+}
+
+void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    struct mpq_isolation *isolation = &consumer->isolation;
+    if (blocking || isolation->blocking)
+        mpq_store(consumer->queue->control->isolated_until_ns, blocking ? isolation->until_ns : 0);
+    isolation->blocking = blocking;
 }
 
 bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
@@ -96,6 +107,26 @@ static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
                : 0;
 }
 
+static bool long_job_in_flight(struct mpq_consumer *consumer)
+{
+    const uint64_t seq = consumer->isolation.long_job_seq;
+    return seq != 0 && mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq,
+                                              consumer->isolation.long_job_token);
+}
+
+/* Remembers the oldest delivery that is in flight. There must be one. */
+static void note_long_job(struct mpq_consumer *consumer)
+{
+    struct mpq_isolation *isolation = &consumer->isolation;
+    isolation->long_job_token = UINT64_MAX;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
+         entry = mpq_entry_next(consumer, entry->seq + 1, true))
+        if (entry->state == MPQ_ENTRY_IN_FLIGHT && entry->token < isolation->long_job_token) {
+            isolation->long_job_seq = entry->seq;
+            isolation->long_job_token = entry->token;
+        }
+}
+
 mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
                        struct mpq_error *error)
 {
@@ -108,7 +139,7 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         return postpone(consumer, entry, pause, error);
     if (consumer->in_flight == 0) {
         isolation->wait_end_ns = 0;
-    } else {
+    } else if (!long_job_in_flight(consumer)) {
         /* All suspects share one deadline for the items in flight to finish. A slow item in flight
          * would otherwise stop all deliveries once for each suspect. */
         if (isolation->wait_end_ns == 0)
@@ -118,18 +149,21 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
             isolation->until_ns = isolation->wait_end_ns;
             return MPQ_EMPTY;
         }
-        /* Delay a suspect that has failed again while a slow item is still in flight. It would
-         * otherwise be retried in a tight loop. */
-        if (entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
-            isolation->seq = isolation->wait_end_ns = 0;
-            return postpone(consumer, entry, time_limit(consumer, entry), error);
-        }
+        note_long_job(consumer);
+    }
+    const bool alone = consumer->in_flight == 0;
+    /* Delay a suspect that has failed again while a long job is still in flight. It would otherwise
+     * be retried in a tight loop. */
+    if (!alone && entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
+        isolation->seq = isolation->wait_end_ns = 0;
+        return postpone(consumer, entry, time_limit(consumer, entry), error);
     }
     if (isolation->turn_began_ns == 0)
         isolation->turn_began_ns = mpq_now(consumer);
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
-    isolation->until_ns = deadline(consumer, time_limit(consumer, entry));
+    /* A suspect that is not alone blocks only briefly, which keeps other items out of its batch. */
+    isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
     isolation->exclusion_end_ns =
         deadline(consumer, EXCLUSION_FACTOR * time_limit(consumer, entry));
     return MPQ_OK;

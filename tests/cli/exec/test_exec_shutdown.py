@@ -67,6 +67,21 @@ def test_second_signal_kills_commands_without_counting_attempts(
     assert [barrier.arrival().attempt, barrier.arrival().attempt] == [1, 1]
 
 
+def test_a_signal_that_also_reaches_the_commands_counts_no_attempt(
+    rig: Rig, barrier: Barrier
+) -> None:
+    rig.q.put(b"x")
+    process = rig.start("--", *barrier.command)
+    group = barrier.arrival().group
+    process.terminate()
+    os.killpg(group, signal.SIGTERM)
+    assert process.wait() == 143
+    with rig.q.consumer() as consumer:
+        item = consumer.reserve(0)
+        assert item is not None
+        assert item.attempts == 1
+
+
 def test_idle_worker_exits_on_sigterm(rig: Rig) -> None:
     rig.q.put(b"x")
     process = rig.start("--", "sh", "-c", "echo ran >&2")

@@ -147,6 +147,27 @@ static void a_suspect_that_fails_next_to_a_long_job_is_delayed(void)
     end();
 }
 
+static void a_long_job_pauses_delivery_only_once(void)
+{
+    start(4, 1);
+    for (uint32_t id = 0; id < 2; id++)
+        PUT(id, 8, 0);
+    (void)take(0);
+    fail_as_batch(take(1));
+    CHECK_EMPTY();
+    monotonic += LIMIT;
+    for (uint32_t id = 2; id < 5; id++) {
+        const struct delivery suspect = take(1);
+        PUT(id, 8, 0);
+        monotonic += SECOND;
+        ack(take(id));
+        fail_as_batch(suspect);
+        CHECK_EMPTY();
+        monotonic += (LIMIT << (id - 1)) + SECOND;
+    }
+    end();
+}
+
 static void an_item_from_the_same_crash_does_not_join_a_suspect(void)
 {
     start(4, 2);
@@ -280,6 +301,7 @@ int main(void)
     RUN(a_suspect_waits_a_limited_time_for_items_in_flight);
     RUN(a_slow_suspect_gets_more_time_until_it_fails_alone);
     RUN(a_suspect_that_fails_next_to_a_long_job_is_delayed);
+    RUN(a_long_job_pauses_delivery_only_once);
     RUN(an_item_from_the_same_crash_does_not_join_a_suspect);
     RUN(closing_the_consumer_does_not_show_which_item_failed);
     RUN(a_hung_suspect_blocks_other_suspects_for_a_limited_time);

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import resource
 import shlex
@@ -25,9 +26,10 @@ from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
 from mpqueue.reader.control import is_kept
 from mpqueue.reader.segment import allocated_bytes, list_segments
-from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit
+from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit, read_stats
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
+_FOREVER_S = 1e9  # For a consumer that must keep the order, isolation has no time limit.
 _SEGMENTS_MAX = layout.RING // 2
 
 # Each key is a field of the control file that identifies a process that others wait for. Each value
@@ -57,6 +59,8 @@ def find(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
     yield from permissions(view)
     if now is not None:
         yield from _consumer(view, now)
+        yield from _isolation(view, now)
+        yield from _strict_order(view, now)
         yield from _stalled_processes(view)
 
 
@@ -303,6 +307,38 @@ def _consumer(view: Inspection, now: Stats) -> Iterator[str]:
         if stopped and member.role == "consumer" and member.pid == now.consumer_pid:
             pid = member.pid
             yield f"the consumer, process {pid}, is stopped; resume it with `kill -CONT {pid}`"
+
+
+def _isolation(view: Inspection, now: Stats) -> Iterator[str]:
+    """Report a consumer that withholds ready items while it isolates a suspect."""
+    control = view.source.control
+    if control is None or not (now.consumer_pid and now.ready_items and now.reserved_items):
+        return
+    if (left := control.values["isolated_until_ns"] / 1e9 - time.monotonic()) > 0:
+        remedy = f"settle the {count(now.reserved_items, 'item')} in flight"
+        yield (
+            "delivery is paused because an item that reached max_attempts together with others "
+            f"must be retried alone; {remedy}"
+            + (f", or wait {math.ceil(left)} s" if left < _FOREVER_S else "")
+        )
+
+
+def _strict_order(view: Inspection, now: Stats) -> Iterator[str]:
+    """Report a failing item that holds up the others because the queue has no backoff."""
+    if any(view.options["backoff"]) or not (now.consumer_pid and now.items_redelivered):
+        return
+    latest, deadline = now, time.monotonic() + _STALL_S
+    while time.monotonic() < deadline:
+        time.sleep(0.02)
+        with inspect(view.path) as later:
+            latest = read_stats(later) or now
+        if latest.items_settled != now.items_settled or not latest.ready_items:
+            return
+    if latest.items_redelivered > now.items_redelivered and latest.depth > 1:
+        yield (
+            "a failing item is retried before all others, because the backoff is 0; run "
+            f"{command(view, 'set', 'backoff=0,1,10')} to let the others go first"
+        )
 
 
 def _stalled_processes(view: Inspection) -> Iterator[str]:

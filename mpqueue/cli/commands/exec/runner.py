@@ -214,6 +214,9 @@ class Runner(Supervisor):
             self.deliveries.release(items)
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
+        elif (number := self.shutdown.signal) and code in (-number, 128 + number):
+            # A service manager sends its signal to every process, so the item is not at fault.
+            self.deliveries.release(items)
         elif code == 0 and command.skipped_items():
             self.deliveries.release(items)
             text = (
