@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._pool import completion, job, output
+from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue.exceptions import Reject, Retry
@@ -71,6 +71,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
             end.send(Report("start_failed", cause=cause, details=_traceback(error)))
             return
         files = output.OpenFiles(inherited)
+        stray_errors.install()
         end.send(Report("ready"))
         pid = os.getpid()
         try:
@@ -107,9 +108,12 @@ def _run_jobs(
                 continue
         job.running = record
         files.start_job()
+        stray_errors.errors.clear()
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
+            if stray_errors.errors:
+                raise stray_errors.errors[0]
             files.flush()
             # Searching the heap for compressed files is slow, so do it only once. Do it after the
             # first job, because the handler may open its file on first use.
@@ -193,7 +197,9 @@ class _Loop:
         """Run `coroutine` to completion."""
         import asyncio
 
-        self._runner = self._runner or asyncio.Runner()
+        if self._runner is None:
+            self._runner = asyncio.Runner()
+            self._runner.get_loop().set_exception_handler(stray_errors.on_loop_error)
         return self._runner.run(coroutine)
 
     def close(self) -> None:

@@ -82,3 +82,21 @@ def test_a_long_lived_task_fails_at_most_the_attempt_that_started_it(
     rig.put("ok", "ok")
     summary = run(rig, connect, initializer=None if first_use else connect, max_attempts=2)
     assert summary == mpqueue.Summary(done=2, failed=int(first_use))
+
+
+def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
+    async def handle(value: list[str]) -> None:
+        if value[2] == "KeyError":
+            asyncio.gather(fail(), fail())
+        elif value[2] == "never awaited":
+            fail()
+        elif value[2] == "ZeroDivisionError":
+            thread = threading.Thread(target=divmod, args=(1, 0))
+            thread.start()
+            thread.join()
+
+    reasons = ["KeyError", "never awaited", "ZeroDivisionError"]
+    rig.put(*reasons, "ok")
+    assert run(rig, handle).done == 1
+    for index, reason in enumerate(reasons):
+        assert reason in rig.dead()[index].reason
