@@ -11,6 +11,7 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
+from mpqueue._util.uncommitted import record_append
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -24,6 +25,9 @@ class Batch(Generic[T]):
     Leaving a `with` block normally commits the batch, and an exception discards it. If the commit
     at the end of the block fails, the batch is emptied too. If a batch with uncommitted items is
     garbage-collected, they are discarded with a RuntimeWarning.
+
+    A `with item:` block that appends to a batch must also commit it. Otherwise the block raises
+    `UnsettledItem` instead of acking.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
@@ -75,6 +79,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay))
+        record_append(self._entries)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.
@@ -128,6 +133,7 @@ class Batch(Generic[T]):
                 RuntimeWarning,
                 stacklevel=2,
             )
+        self._entries.clear()
 
     def _check_process(self) -> None:
         if self._pid != os.getpid():

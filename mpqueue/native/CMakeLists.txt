@@ -60,6 +60,6 @@ python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI} python/free_threading.c 
   python/item.c python/lease.c python/loss.c python/module.c python/options.c python/put.c
   python/put_dedup.c python/put_imported.c python/queue.c python/reserve_many.c python/reserved.c
   python/role.c python/shutdown.c python/stats.c python/view.c python/waiter.c python/yield_check.c
-  python/fast_tasks.c python/interrupts.c python/put_retry.c)
+  python/block_events.c python/fast_tasks.c python/interrupts.c python/put_retry.c)
 target_link_libraries(_native PRIVATE mpqcore)
 install(TARGETS _native DESTINATION mpqueue)

@@ -15,7 +15,7 @@ from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import interrupts, is_shutdown
-from mpqueue._util import blame
+from mpqueue._util import blame, uncommitted
 from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
@@ -63,6 +63,7 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
+        self._append = 0  # The latest append to a batch before the `with` block.
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._value: tuple[T] | None = None
@@ -220,6 +221,7 @@ class StoreItem(Generic[T]):
             self._consumer._require(self)
         self._start()
         self._cancellations, self._interrupts = task_cancellations(), interrupts()
+        self._append = uncommitted.latest_append()
         try:
             refuse_yield()
         except UnsettledItem:
@@ -236,8 +238,13 @@ class StoreItem(Generic[T]):
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
                 # the item without counting an attempt.
                 self._unreserve()
-            else:
-                self.ack()
+                return
+            try:
+                uncommitted.refuse_uncommitted(self._append)
+            except UnsettledItem:
+                self._unreserve()
+                raise
+            self.ack()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
             # without writing to the store.

@@ -119,3 +119,15 @@ PyObject *consumer_reserve_run(PyObject *object, PyObject *args)
             return NULL;
     }
 }
+
+PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
+{
+    static char *names[] = {"dtype", NULL};
+    PyObject *dtype = Py_None;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:array", names, &dtype))
+        return NULL;
+    PyObject *arrays = PyImport_ImportModule("mpqueue._core.arrays");
+    PyObject *array = arrays ? PyObject_CallMethod(arrays, "of_item", "OO", object, dtype) : NULL;
+    Py_XDECREF(arrays);
+    return array;
+}

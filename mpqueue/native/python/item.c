@@ -193,7 +193,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->thread = UNLIKELY(item->ext_length) ? PyThread_get_thread_ident() : 0;
     self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = self->started = 0;
-    self->stops = (struct stop_requests){0, 0};
+    self->entered = (struct block_events){0};
     item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -316,7 +316,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     self->started = 1;
-    self->stops = stop_requests(self->role->state);
+    self->entered = block_events(self->role->state);
     if (UNLIKELY(self->ext))
         self->thread = PyThread_get_thread_ident();
     if (LIKELY(item_in_flight(self))) {
@@ -364,13 +364,15 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (UNLIKELY(self->rejected)) {
         (void)item_abandon(self, MPQ_CAUSE_ITEM);
         self->settled = 1;
-    } else if (was_stopped(self->role->state, self->stops)) {
-        /* The block caught Ctrl-C or a cancellation, so its work may be unfinished. */
+        Py_RETURN_FALSE;
+    }
+    const int unfinished = block_is_unfinished(self->role->state, self->entered);
+    if (UNLIKELY(unfinished)) {
         (void)item_abandon(self, MPQ_CAUSE_NONE);
         self->settled = 1;
-    } else if (item_ack(self, false) < 0) {
-        return NULL;
     }
+    if ((unfinished ? unfinished : item_ack(self, false)) < 0)
+        return NULL;
     Py_RETURN_FALSE;
 }
 
@@ -379,18 +381,6 @@ static PyObject *item_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ig
     return PyErr_Format(PyExc_TypeError,
                         "cannot pickle an Item; send its body and id instead, and ack "
                         "it in the process that reserved it");
-}
-
-static PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs)
-{
-    static char *names[] = {"dtype", NULL};
-    PyObject *dtype = Py_None;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:array", names, &dtype))
-        return NULL;
-    PyObject *arrays = PyImport_ImportModule("mpqueue._core.arrays");
-    PyObject *array = arrays ? PyObject_CallMethod(arrays, "of_item", "OO", object, dtype) : NULL;
-    Py_XDECREF(arrays);
-    return array;
 }
 
 static PyObject *item_repr(PyObject *object)

@@ -111,6 +111,8 @@ static PyMethodDef functions[] = {
      "For None, return whether asyncio.run() is stopping in an orderly way."},
     {"watch_interrupts", module_watch_interrupts, METH_NOARGS,
      "Start counting the signals that raise KeyboardInterrupt."},
+    {"count_append", module_count_append, METH_NOARGS,
+     "Count a call of Batch.append(), and return the number of calls so far."},
     {"interrupts", module_interrupts, METH_NOARGS,
      "Return the number of counted signals in the main thread, and 0 in any other thread."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,

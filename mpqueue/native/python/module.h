@@ -152,9 +152,11 @@ struct consumer_object {
     char typed; /* whether items are decoded by the queue's `decode` callable */
 };
 
-struct stop_requests {
+/* The events that can leave the work of a `with` block unfinished, counted up to some moment. */
+struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
+    unsigned long long appends; /* the number of Batch.append() calls in this process */
 };
 
 struct item_object {
@@ -171,7 +173,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
-    struct stop_requests stops; /* at the time that the `with` block was entered */
+    struct block_events entered; /* at the time that the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
@@ -200,7 +202,7 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
-    struct stop_requests stops; /* at the time that the `with` block was entered */
+    struct block_events entered; /* at the time that the `with` block was entered */
     char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
@@ -602,6 +604,7 @@ PyObject *consumer_reserve_many(PyObject *object, PyObject *const *args, Py_ssiz
                                 PyObject *kwnames);
 PyObject *consumer_reserve_buffer(PyObject *object, PyObject *args);
 PyObject *consumer_reserve_run(PyObject *object, PyObject *args);
+PyObject *item_array(PyObject *object, PyObject *args, PyObject *kwargs);
 PyObject *queue_put_rows(PyObject *object, PyObject *args);
 
 /* ---- reserved.c */
@@ -647,11 +650,13 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Returns the stop requests that the current thread and asyncio task have received so far. */
-struct stop_requests stop_requests(struct state *state);
-/* Returns true if Ctrl-C or a shutdown of asyncio has interrupted the caller since `before`, even
- * if the resulting exception was caught. The caller's work may then be unfinished. Never raises. */
-bool was_stopped(struct state *state, struct stop_requests before);
+/* Returns the events of the current thread and asyncio task so far. Never raises. */
+struct block_events block_events(struct state *state);
+/* Checks a `with` block that began at `before` and has ended without an exception. Returns 0 if it
+ * may ack, 1 if it caught Ctrl-C or a cancellation for a shutdown, or -1 with an exception set if
+ * its result is in an uncommitted batch. */
+int block_is_unfinished(struct state *state, struct block_events before);
+PyObject *module_count_append(PyObject *module, PyObject *ignored);
 
 /* Starts counting the signals that raise KeyboardInterrupt (see interrupts.c). Never raises. */
 void interrupts_watch(void);

@@ -412,7 +412,7 @@ static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct reserved_object *self = (struct reserved_object *)object;
     if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
         return NULL;
-    self->stops = stop_requests(self->role->state);
+    self->entered = block_events(self->role->state);
     return Py_NewRef(object);
 }
 
@@ -458,10 +458,11 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         Py_RETURN_FALSE;
     }
-    /* If the block caught Ctrl-C or a cancellation, its work may be unfinished. */
-    if (was_stopped(self->role->state, self->stops)) {
+    const int unfinished =
+        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered);
+    if (unfinished) {
         nack_remaining(self, OUTCOME_RELEASE);
-        Py_RETURN_FALSE;
+        return unfinished < 0 ? NULL : Py_NewRef(Py_False);
     }
     if (!self->settled && !self->rejected && has_unread_item(self))
         return refuse_unread(self);

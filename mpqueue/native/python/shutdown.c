@@ -105,33 +105,6 @@ bool is_shared_failure(PyObject *error)
     return shared;
 }
 
-static int task_cancellations(struct state *state)
-{
-    if (!may_run_loop(state))
-        return 0;
-    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
-    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
-    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
-    const long result = count ? PyLong_AsLong(count) : 0;
-    PyErr_Clear(); /* A callback of the event loop has no task. */
-    Py_XDECREF(count);
-    Py_XDECREF(task);
-    Py_XDECREF(asyncio);
-    return (int)result;
-}
-
-struct stop_requests stop_requests(struct state *state)
-{
-    return (struct stop_requests){task_cancellations(state), interrupts_count()};
-}
-
-bool was_stopped(struct state *state, struct stop_requests before)
-{
-    const struct stop_requests now = stop_requests(state);
-    return now.interrupts > before.interrupts ||
-           (now.cancellations > before.cancellations && is_shutdown(NULL));
-}
-
 PyObject *module_is_shutdown(PyObject *Py_UNUSED(module), PyObject *error)
 {
     return PyBool_FromLong(is_shutdown(error));

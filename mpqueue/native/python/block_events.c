@@ -1,0 +1,49 @@
+/* block_events.c - Detect a `with` block that ended normally although its work is unfinished.
+ *
+ * The block of an item or a batch counts some events when it begins, and again when it ends.
+ *
+ * I1. The checks call into mpqueue's Python code only if a batch was appended to during the block,
+ *     because that call would double the cost of `with item:`. */
+#include "python/module.h"
+
+static unsigned long long appends; /* the number of Batch.append() calls in this process */
+
+static int task_cancellations(struct state *state)
+{
+    if (!may_run_loop(state))
+        return 0;
+    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
+    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
+    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
+    const long result = count ? PyLong_AsLong(count) : 0;
+    PyErr_Clear(); /* A callback of the event loop has no task. */
+    Py_XDECREF(count);
+    Py_XDECREF(task);
+    Py_XDECREF(asyncio);
+    return (int)result;
+}
+
+struct block_events block_events(struct state *state)
+{
+    return (struct block_events){task_cancellations(state), interrupts_count(), appends};
+}
+
+int block_is_unfinished(struct state *state, struct block_events before)
+{
+    if (interrupts_count() > before.interrupts ||
+        (task_cancellations(state) > before.cancellations && is_shutdown(NULL)))
+        return 1;
+    if (LIKELY(appends == before.appends))
+        return 0;
+    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
+    PyObject *result =
+        module ? PyObject_CallMethod(module, "refuse_uncommitted", "K", before.appends) : NULL;
+    Py_XDECREF(module);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
+PyObject *module_count_append(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromUnsignedLongLong(++appends);
+}
