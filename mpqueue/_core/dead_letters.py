@@ -31,7 +31,7 @@ from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
 from mpqueue.codecs.registry import decode_body
-from mpqueue.exceptions import Full, QueueRemoved, TooLarge
+from mpqueue.exceptions import Full, NoSpace, QueueRemoved, TooLarge
 
 if TYPE_CHECKING:
     from mpqueue.codecs.fields import FieldCipher
@@ -130,7 +130,12 @@ class DeadLetters(Generic[T]):
         elif owner._dead is None or owner._dead.closed:
             owner._dead = None
             if self._exists():
-                opened = type(owner)(self.path, create=False, raw=True)
+                try:
+                    opened = type(owner)(self.path, create=False, raw=True)
+                except NoSpace:
+                    if self._count_in_files():
+                        raise
+                    return None  # A full disk interrupted the creation of the dead-letter queue.
                 opened._cipher = owner._cipher
                 owner._dead = opened
         return owner._dead
@@ -144,9 +149,17 @@ class DeadLetters(Generic[T]):
         return has_queue(self.path)
 
     def __len__(self) -> int:
-        """Return the number of dead letters."""
-        queue = self.queue
+        """Return the number of dead letters. This works on a full disk."""
+        try:
+            queue = self.queue
+        except NoSpace:
+            return self._count_in_files()
         return 0 if queue is None else len(queue)
+
+    def _count_in_files(self) -> int:
+        """Count the dead letters without opening their queue, which may need disk space."""
+        with mpqueue.reader.inspect(self.path) as view:
+            return view.counts().depth
 
     def __bool__(self) -> bool:
         """Return True, as `Queue` does. Use len() to test for dead letters."""
@@ -200,7 +213,8 @@ class DeadLetters(Generic[T]):
 
         Each item keeps its ID, body and headers. Its attempt count is reset unless it was parked.
         The item is durable in the main queue before its dead letter is deleted, so a crash can
-        leave it in both queues but cannot lose it.
+        leave it in both queues but cannot lose it. The stored ID makes the item slightly larger,
+        so an empty queue accepts it even if it then exceeds `max_bytes`.
 
         Args:
             select: A predicate, a collection of sequence numbers and IDs, or None for all dead

@@ -130,7 +130,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         KeyMismatch: The encryption key is missing or wrong.
         UnsupportedFilesystem: The filesystem cannot store a queue safely.
         NoSpace: The disk is full.
-        ValueError: An option is out of range, the segments cannot hold `max_bytes`, or the codec is
+        ValueError: An option is out of range, the limits contradict each other, or the codec is
             unknown.
         TypeError: An argument has the wrong type.
         ImportError: The codec's library is not installed.
@@ -550,8 +550,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             **changes: New values for fields of `Options`. None removes an optional limit.
 
         Raises:
-            ValueError: A value is out of range, the option is fixed at creation, or the segments
-                could not hold `max_bytes`.
+            ValueError: A value is out of range, the option is fixed at creation, or the limits
+                would contradict each other.
             TypeError: An option is unknown.
         """
         self._set_options(sizing.for_change(to_native(changes), self._options()))

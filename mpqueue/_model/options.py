@@ -36,11 +36,14 @@ class Options:
             Fixed at creation. Default 16 MiB, or derived from `max_bytes`.
         max_segments: The maximum number of segment files, 4 to 8,192. Default 64, or derived from
             `max_bytes`.
-        keep_segments: The number of freed segment files to keep for reuse, 0 to 64. Default 2.
+        keep_segments: The number of freed segment files to keep for reuse, 0 to 64. They are
+            deleted if a put or a dead letter needs their disk space. Default 2.
         capacity: The maximum number of unacked items. Default None (no limit).
         max_bytes: The maximum total size of the frames of unacked items, at least 64 bytes. It
             determines `segment_size` and `max_segments` unless they are given, in which case they
-            must be able to hold this many bytes. Default None (only the segments limit the size).
+            must be able to hold this many bytes. It must allow `capacity` empty items, and one item
+            of `max_item` bytes unless that option has its default value. Default None (only the
+            segments limit the size).
         max_item: The maximum size of a body, 1 byte to 2 GiB. Headers have a separate limit of
             61,440 bytes. Default 64 MiB.
         durability: The flush policy. Under "sync" and "group", a put returns once the item is on

@@ -9,9 +9,11 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from mpqueue._model.layout import PAGE, RING, SEGMENT_FIRST
+from mpqueue._model.layout import FRAME_ALIGN, FRAME_HEADER, PAGE, RING, SEGMENT_FIRST, frame_extent
 from mpqueue._model.stats import Stats
 
+SMALLEST_FRAME = frame_extent(0, 0)
+_DEFAULT_MAX_ITEM = 64 << 20
 _DEFAULT_SIZE = 16 << 20
 _SMALLEST_DERIVED_SIZE = 512 << 10  # Smaller segments would restrict batches and save little.
 _SIZES = range(64 << 10, (1 << 30) + 1, 4096)
@@ -73,12 +75,46 @@ def for_change(changes: Mapping[str, Any], current: Mapping[str, Any]) -> dict[s
         needed = min(_segments_for(options["max_bytes"], current["segment_size"]), _COUNTS[-1])
         if needed > current["max_segments"]:
             options["max_segments"] = needed
-    if "max_bytes" in options or "max_segments" in options:
-        check({**current, **options})
+    # Check only the limits that change, so that an existing conflict does not block other changes.
+    for other, check_pair in _CHECKS.items():
+        if "max_bytes" in options or other in options:
+            check_pair({**current, **options})
     return options
 
 
 def check(options: Mapping[str, Any]) -> None:
+    """Raise ValueError if another limit contradicts `max_bytes`."""
+    for check_pair in _CHECKS.values():
+        check_pair(options)
+
+
+def _check_max_item(options: Mapping[str, Any]) -> None:
+    """Raise ValueError if an item of `max_item` bytes would exceed `max_bytes`.
+
+    The default `max_item` is exempt, so that `max_bytes` alone can size a queue.
+    """
+    max_bytes, max_item = options.get("max_bytes", 0), options.get("max_item", _DEFAULT_MAX_ITEM)
+    needed = frame_extent(0, max_item)
+    if max_item != _DEFAULT_MAX_ITEM and SMALLEST_FRAME <= max_bytes < needed:
+        largest = max_bytes // FRAME_ALIGN * FRAME_ALIGN - FRAME_HEADER
+        raise ValueError(
+            f"max_item is {max_item}, but max_bytes={max_bytes} cannot hold such an item; "
+            f"set max_item to at most {largest}, or max_bytes to at least {needed}"
+        )
+
+
+def _check_capacity(options: Mapping[str, Any]) -> None:
+    """Raise ValueError if `capacity` items would exceed `max_bytes` even if they were empty."""
+    max_bytes, capacity = options.get("max_bytes", 0), options.get("capacity", 0)
+    needed = capacity * SMALLEST_FRAME
+    if SMALLEST_FRAME <= max_bytes < needed:
+        raise ValueError(
+            f"capacity is {capacity}, but max_bytes={max_bytes} cannot hold that many items; set "
+            f"capacity to at most {max_bytes // SMALLEST_FRAME}, or max_bytes to at least {needed}"
+        )
+
+
+def _check_segments(options: Mapping[str, Any]) -> None:
     """Raise ValueError if the segments cannot hold `max_bytes`.
 
     Nothing is checked if `segment_size` or `max_segments` is missing or out of range.
@@ -96,6 +132,13 @@ def check(options: Mapping[str, Any]) -> None:
         f"max_bytes is {max_bytes}, but max_segments={count} and segment_size={size} hold only "
         f"{segment_capacity(size, count)} bytes; {remedy}"
     )
+
+
+_CHECKS = {
+    "max_segments": _check_segments,
+    "max_item": _check_max_item,
+    "capacity": _check_capacity,
+}
 
 
 def smallest_segment(segment_size: int, empty: bool) -> int:

@@ -12,6 +12,7 @@ import mpqueue
 from mpqueue import metrics, reader
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
+from mpqueue.reader.files import has_queue
 from mpqueue.reader.stats import SegmentState, read_members, read_segments, read_stats
 
 RATES = (
@@ -106,7 +107,7 @@ def count_dead_letters(path: str) -> int | None:
     """Return the current depth of the dead-letter queue, or None if it cannot be read."""
     directory = Path(path, "dead")
     try:
-        if not directory.exists():
+        if not has_queue(directory):
             return 0
         with reader.inspect(directory) as view:
             stats = read_stats(view)

@@ -9,13 +9,10 @@
  *     have committed all of its settled marks.
  * I2. Segment files are missing only below the window start, so recovery, which scans from there,
  *     can treat a missing file as a loss.
- * I3. Nothing is freed while the queue is poisoned by a failed flush.
- * I4. The disk blocks of a deleted file are released early only if no zero-copy view, backup or
- *     hard link still needs its contents. */
+ * I3. Nothing is freed while the queue is poisoned by a failed flush. */
 #include "ack/reclaim.h"
 
 #include <errno.h>
-#include <fcntl.h>
 #include <pthread.h>
 
 #include "base/linux.h"
@@ -26,11 +23,10 @@
 #include "shm/wait.h"
 #include "log/segment.h"
 #include "log/segment_check.h"
+#include "log/segment_delete.h"
 #include "producer/dedup_file.h"
 #include "ack/inflight.h"
 #include "ack/trim.h"
-
-#define KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
 
 /* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
  * max_segments. The count of live segments includes that segment and one preallocated segment.
@@ -42,9 +38,9 @@ static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
     const uint64_t oldest = mpq_load(control->oldest_generation);
     const uint64_t live = mpq_ring_used(queue, MPQ_POSITION_GEN(mpq_tail_position(control)) + 1);
     uint32_t kept = 0;
-    for (uint64_t back = 1; back <= KEPT_RANGE && back <= oldest; back++)
+    for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++)
         kept += mpq_ring_is_kept(queue, oldest - back);
-    return oldest - generation < KEPT_RANGE / 2 && kept < mpq_load(control->keep_segments) &&
+    return oldest - generation < MPQ_KEPT_RANGE / 2 && kept < mpq_load(control->keep_segments) &&
            live + kept <= mpq_load(control->max_segments) && !queue->weak_lock;
 }
 
@@ -66,27 +62,6 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
     return true;
 }
 
-/* Unlinks a segment file, and frees its disk blocks unless a zero-copy view, backup or hard link
- * may need them. Unlinking alone would not free them while an idle handle has the file mapped.
- * Returns 0, or -1 with errno set if the unlink failed. */
-static int delete_file(struct mpq_queue *queue, const char *name)
-{
-    mpq_io *io = queue->io;
-    const int fd = queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
-    const int rc = io->unlink(io, mpq_dir_fd(queue), name), failed = errno;
-    struct stat now;
-    /* Release the blocks only if nothing needs the contents: the file has no other hard link, and
-     * no zero-copy view or running backup has locked MPQ_BYTE_VIEWS. Keep the segment header, in
-     * case a power cut undoes the unlink. */
-    if (rc == 0 && fd >= 0 && io->fstat(io, fd, &now) == 0 && now.st_nlink == 0 &&
-        io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0)
-        mpq_release_blocks(io, fd, MPQ_SEGMENT_FIRST, (uint64_t)now.st_size);
-    if (fd >= 0)
-        io->close(io, fd);
-    errno = failed;
-    return rc;
-}
-
 static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kept)
 {
     struct mpq_control *control = queue->control;
@@ -106,7 +81,7 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     }
     char name[MPQ_NAME_MAX];
     mpq_segment_name(generation, name);
-    if (delete_file(queue, name) != 0 && errno != ENOENT &&
+    if (mpq_segment_delete(queue, name) != 0 && errno != ENOENT &&
         (errno != EISDIR || !mpq_segment_quarantine(queue, generation)))
         return false;
     if (known) {
@@ -122,10 +97,10 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
  * `oldest`. */
 static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
 {
-    const uint64_t generation = oldest - KEPT_RANGE - 1;
+    const uint64_t generation = oldest - MPQ_KEPT_RANGE - 1;
     uint64_t state = MPQ_STATE(0, MPQ_RING_KEPT);
     bool kept;
-    if (oldest > KEPT_RANGE && mpq_ring_is_kept(queue, generation) &&
+    if (oldest > MPQ_KEPT_RANGE && mpq_ring_is_kept(queue, generation) &&
         atomic_compare_exchange_strong(&mpq_ring_at(queue, generation)->state, &state,
                                        MPQ_STATE(0, MPQ_RING_EMPTY)))
         (void)free_segment(queue, generation, &kept);

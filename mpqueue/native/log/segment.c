@@ -499,7 +499,7 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
     uint64_t oldest = mpq_load(control->oldest_generation);
     if (queue->weak_lock || bytes != queue->segment_size)
         return -1;
-    for (uint64_t back = 1; back <= 64 && back <= oldest; back++) {
+    for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++) {
         uint64_t generation = oldest - back;
         struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
         uint64_t state = atomic_load(&entry->state);

@@ -10,6 +10,8 @@
  * reused. */
 #define MPQ_RING_CORRUPT 1ULL
 
+#define MPQ_KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
+
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
 bool mpq_segment_parse_name(const char *name, uint64_t *generation);
 

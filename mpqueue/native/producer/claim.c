@@ -79,12 +79,12 @@ static MPQ_INLINE mpq_status check_accepting(struct mpq_queue *queue,
                         queue->path);
     if (mpq_load(control->poison_errno) != 0)
         return mpq_fail_poisoned(queue, error);
-    if (mpq_load(control->sealed) != 0 && claim_kind == MPQ_CLAIM_PUT)
+    if (mpq_load(control->sealed) != 0 && mpq_claim_adds_items(claim_kind))
         return mpq_fail(error, MPQ_SEALED,
                         "%s: the queue is sealed and accepts no more puts; call unseal() or run "
                         "`mpqueue seal --undo`",
                         queue->path);
-    if (mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE && claim_kind == MPQ_CLAIM_PUT)
+    if (mpq_load(queue->shutdown) != MPQ_SHUTDOWN_NONE && mpq_claim_adds_items(claim_kind))
         return mpq_fail(
             error, MPQ_SEALED,
             "%s: this handle was shut down and accepts no more puts; open the queue again",
@@ -106,7 +106,8 @@ static mpq_status fail_full(struct mpq_queue *queue, uint32_t reason, struct mpq
 
 static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
                                             const struct mpq_tail_snapshot *tail, uint32_t count,
-                                            uint64_t bytes, struct mpq_error *error)
+                                            uint64_t bytes, enum mpq_claim_kind kind,
+                                            struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
     uint64_t capacity = mpq_load(control->capacity), max_bytes = mpq_load(control->max_bytes);
@@ -121,7 +122,7 @@ static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
                         : 0;
     if (capacity != 0 && items + count > capacity)
         return fail_full(queue, MPQ_FULL_CAPACITY, error);
-    if (max_bytes != 0 && used + bytes > max_bytes)
+    if (max_bytes != 0 && used + bytes > max_bytes && (items != 0 || kind != MPQ_CLAIM_MOVE))
         return fail_full(queue, MPQ_FULL_BYTES, error);
     return MPQ_OK;
 }
@@ -131,10 +132,10 @@ static MPQ_INLINE mpq_status check_limits(struct mpq_queue *queue,
                                           uint64_t bytes, const struct mpq_claim *claim,
                                           struct mpq_error *error)
 {
-    if (MPQ_UNLIKELY(claim->kind != MPQ_CLAIM_PUT))
+    if (MPQ_UNLIKELY(!mpq_claim_adds_items(claim->kind)))
         return MPQ_OK;
     const uint64_t generation = MPQ_POSITION_GEN(tail->position);
-    const mpq_status status = check_capacity(queue, tail, count, bytes, error);
+    const mpq_status status = check_capacity(queue, tail, count, bytes, claim->kind, error);
     return status == MPQ_OK && mpq_ring_is_spare(queue, generation)
                ? mpq_fail_ring_full(queue, generation, 0, error)
                : status;
@@ -264,7 +265,7 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
     for (unsigned i = 0; i < ROLL_MAX; i++) {
         uint64_t next = generation + 1 + i;
         if (!mpq_ring_ready(queue, next) ||
-            (claim->kind == MPQ_CLAIM_PUT && mpq_ring_is_spare(queue, next))) {
+            (mpq_claim_adds_items(claim->kind) && mpq_ring_is_spare(queue, next))) {
             claim->need = MPQ_NEED_SEGMENT;
             claim->need_generation = next;
             claim->need_bytes = need;
@@ -336,7 +337,7 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
     uint64_t max_item = mpq_load(control->max_item), max_bytes = mpq_load(control->max_bytes);
     uint64_t capacity = mpq_load(control->capacity);
     /* Size limits do not apply to copies of items that were already accepted. */
-    const bool is_copy = claim->kind != MPQ_CLAIM_PUT;
+    const bool is_copy = !mpq_claim_adds_items(claim->kind);
     *bytes = 0;
     claim->delayed = false;
     for (uint32_t i = 0; i < count; i++) {
@@ -350,7 +351,9 @@ static MPQ_INLINE mpq_status check_sizes(struct mpq_queue *queue, const struct m
     }
     if (is_copy)
         return MPQ_OK;
-    if (max_bytes != 0 && *bytes > max_bytes)
+    if (max_bytes != 0 && *bytes > max_bytes &&
+        (claim->kind != MPQ_CLAIM_MOVE || count > 1 ||
+         MPQ_FRAME_EXTENT(0, items[0].length) > max_bytes))
         return mpq_fail(error, MPQ_TOO_LARGE,
                         "%s: %llu bytes (including frame headers) can never fit: max_bytes is "
                         "%llu; split the data or raise max_bytes",

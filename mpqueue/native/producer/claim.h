@@ -21,11 +21,20 @@ enum mpq_need {
 
 enum mpq_claim_kind {
     MPQ_CLAIM_PUT, /* a new item, to which all limits apply */
+    /* An item that moves to or from the dead-letter queue. The limits apply, but an empty queue
+     * accepts the item even if the metadata of the move makes it larger than max_bytes. */
+    MPQ_CLAIM_MOVE,
     MPQ_CLAIM_ROLL, /* Only move the tail to where the items would go, and return MPQ_EMPTY. */
     /* A copy of a queued item. It may use the spare segments, and it ignores capacity, max_bytes,
      * max_item, sealing and shutdown. */
     MPQ_CLAIM_COPY
 };
+
+/* Returns true if the claim adds items to the queue, so that limits and sealing apply to it. */
+static inline bool mpq_claim_adds_items(enum mpq_claim_kind kind)
+{
+    return kind == MPQ_CLAIM_PUT || kind == MPQ_CLAIM_MOVE;
+}
 
 struct mpq_claim {
     struct mpq_dedup_batch *dedup; /* NULL if the put has no deduplication keys */

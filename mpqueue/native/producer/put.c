@@ -19,6 +19,7 @@
 #include "shm/wait.h"
 #include "log/flush.h"
 #include "log/segment.h"
+#include "log/segment_delete.h"
 #include "producer/claim.h"
 #include "producer/dedup.h"
 
@@ -230,8 +231,9 @@ static bool is_empty(const struct mpq_queue *queue)
  * If the disk has no room, other sizes are tried, because the tail's segment can be reclaimed only
  * after the tail has left it. A full-size segment may still succeed by reusing a kept file.
  * SMALLEST_SEGMENT_BYTES can take the disk's last free blocks, so it is tried in only two cases:
- * for copies of items, which can free more space than they take, and for an empty queue, in which
- * no ack can free space. _model/sizing.py has the same sizes. */
+ * for copied or moved items, which can free more space than they take, and for an empty queue, in
+ * which no ack can free space. _model/sizing.py has the same sizes. Finally, the kept files are
+ * deleted, because an item that is larger than a segment cannot reuse them. */
 static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,
@@ -243,8 +245,9 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
     for (uint32_t i = 0; i < count; i++)
         least += MPQ_FRAME_EXTENT(items[i].ext_length, items[i].length);
     const uint64_t small = mpq_min64(MPQ_SMALL_SEGMENT_BYTES, queue->segment_size / 2 & page_mask);
-    const uint64_t sizes[] = {claim->need_bytes, queue->segment_size, small,
-                              copy || is_empty(queue) ? SMALLEST_SEGMENT_BYTES : small};
+    const uint64_t sizes[] = {
+        claim->need_bytes, queue->segment_size, small,
+        copy || claim->kind == MPQ_CLAIM_MOVE || is_empty(queue) ? SMALLEST_SEGMENT_BYTES : small};
     mpq_status status = MPQ_NO_SPACE;
     for (unsigned i = 0; i < sizeof sizes / sizeof *sizes && status == MPQ_NO_SPACE; i++) {
         const uint64_t bytes = mpq_max64(sizes[i], least & page_mask);
@@ -254,7 +257,8 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
         status = (copy ? mpq_segment_prepare_spare
                        : mpq_segment_prepare)(queue, claim->need_generation, bytes, call, error);
     }
-    return status;
+    /* After MPQ_OK, the caller repeats the claim, which calls this function again. */
+    return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
 /* Records whether a put could allocate its segment, so that monitoring shows a full disk. */
@@ -280,7 +284,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     struct attempt attempt;
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
-    bool counted_full = claim_kind != MPQ_CLAIM_PUT;
+    bool counted_full = !mpq_claim_adds_items(claim_kind);
     bool waited_for_space = false;
     for (;;) {
         status = keyed != NULL ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
@@ -299,7 +303,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
                                            &attempt.claim, call, error)
                          : prepare_segment(queue, items, count, &attempt.claim, call, error);
             is_full = status == MPQ_FULL;
-            if (claim_kind == MPQ_CLAIM_PUT)
+            if (mpq_claim_adds_items(claim_kind))
                 record_allocation(queue, status, attempt.claim.need_bytes, counted_full, error);
         } else if (status == MPQ_AGAIN && attempt.claim.need == MPQ_NEED_HIGH_WATER_MARK) {
             /* The new high-water mark is computed from the tail and can never be lowered, so verify
@@ -389,6 +393,13 @@ mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *ite
     if (mpq_load(queue->control->durability) == MPQ_DURABILITY_INTERVAL)
         ticket = MPQ_TICKET_OWN; /* The copy must be durable before the original is acked. */
     return mpq_put_flush(queue, ticket, &unbounded, error);
+}
+
+mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
+                         const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
+                         struct mpq_error *error)
+{
+    return batch_put(queue, items, count, NULL, MPQ_CLAIM_MOVE, call, first_seq, ticket, error);
 }
 
 mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error)

@@ -1,4 +1,4 @@
-/* put.h - The internal put that moves existing items to the tail. */
+/* put.h - The internal puts that move existing items. */
 #ifndef MPQ_PRODUCER_PUT_H
 #define MPQ_PRODUCER_PUT_H
 
@@ -9,6 +9,11 @@
  * copies are durable, unless the durability policy is none. */
 mpq_status mpq_put_copies(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                           struct mpq_error *error);
+
+/* Like mpq_put_batch, for items that move to or from the dead-letter queue (MPQ_CLAIM_MOVE). */
+mpq_status mpq_put_moved(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
+                         const struct mpq_call *call, uint64_t *first_seq, uint64_t *ticket,
+                         struct mpq_error *error);
 
 /* Moves the tail to a new segment if the current one has less than a page left, and flushes. */
 mpq_status mpq_put_roll(struct mpq_queue *queue, struct mpq_error *error);

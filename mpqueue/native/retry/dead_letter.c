@@ -20,6 +20,7 @@
 #include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
+#include "log/segment_delete.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
 #include "ack/failure_history.h"
@@ -212,11 +213,21 @@ static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, stru
     return status;
 }
 
+static mpq_status store(struct mpq_consumer *consumer, const struct mpq_item_copy *copy,
+                        struct mpq_error *error)
+{
+    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    uint64_t seq;
+    const mpq_status status = open_dead(consumer, error);
+    return status != MPQ_OK
+               ? status
+               : mpq_item_copy_put(consumer->dead_letters->queue, copy, &nonblocking, &seq, error);
+}
+
 static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *reason,
                        size_t reason_length, struct mpq_error *error)
 {
     MPQ_ASSERT_PTHREAD_LOCKED(&consumer->dead_letters->mutex);
-    static const struct mpq_call nonblocking = {0, NULL, NULL};
     mpq_io *io = consumer->queue->io;
     struct mpq_failure failure;
     struct mpq_copy_args copy_args = {
@@ -224,7 +235,6 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     struct mpq_item item;
     struct mpq_item_copy *copy;
     bool failed = false;
-    uint64_t put;
     mpq_status status = mpq_move_read_item(consumer, seq, &item, &failure, &failed, error);
     if (status != MPQ_OK)
         return status;
@@ -233,9 +243,9 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
-    status = open_dead(consumer, error);
-    if (status == MPQ_OK)
-        status = mpq_item_copy_put(consumer->dead_letters->queue, copy, &nonblocking, &put, error);
+    status = store(consumer, copy, error);
+    if (status == MPQ_NO_SPACE && mpq_segments_delete_kept(consumer->queue))
+        status = store(consumer, copy, error);
     io->free(io, copy);
     if (status == MPQ_OK)
         return settle_moved(consumer, seq, error);

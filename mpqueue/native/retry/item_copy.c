@@ -16,6 +16,7 @@
 #include "base/error.h"
 #include "shm/handle.h"
 #include "shm/sigbus.h"
+#include "producer/put.h"
 #include "ack/failure_history.h"
 
 #define EXT_MAX 65528u
@@ -205,7 +206,7 @@ mpq_status mpq_item_copy_put(struct mpq_queue *to, const struct mpq_item_copy *c
     MPQ_ASSERT_MAY_SLEEP(to);
     static const struct mpq_call unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t ticket = 0;
-    mpq_status status = mpq_put(to, &copy->in, call, seq, &ticket, error);
+    mpq_status status = mpq_put_moved(to, &copy->in, 1, call, seq, &ticket, error);
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;
     /* Flush under every durability policy, because the caller acks the original next. */

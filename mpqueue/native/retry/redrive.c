@@ -6,6 +6,7 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
+#include "producer/put.h"
 #include "ack/ack.h"
 #include "ack/attempts.h"
 #include "ack/inflight.h"
@@ -86,11 +87,11 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
                                  unbounded = {UINT64_MAX, NULL, NULL};
     uint64_t seq, ticket;
     *count = count_fitting(to, copies);
-    mpq_status status = mpq_put_batch(to, copies->in, *count, *count > 1 ? &nonblocking : call,
+    mpq_status status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call,
                                       &seq, &ticket, error);
     if (status == MPQ_FULL && *count > 1) { /* Another producer took the space. */
         *count = 1;
-        status = mpq_put_batch(to, copies->in, 1, call, &seq, &ticket, error);
+        status = mpq_put_moved(to, copies->in, 1, call, &seq, &ticket, error);
     }
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;

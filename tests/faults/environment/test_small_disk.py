@@ -148,3 +148,85 @@ def test_exec_does_not_claim_a_move_that_failed(path: Path) -> None:
     assert done.returncode == 6
     assert "attempt 1 of 1" in done.stderr
     assert "dead-lettered" not in done.stderr
+
+
+def keep_two_segments(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    """Pass items through a queue of 1 MiB segments until two files are kept for reuse."""
+    q.put_many([bytes(50_000)] * 85, atomic=False)
+    for _ in range(85):
+        c.take()
+    c.checkpoint()
+    assert q.stats().kept_segments == 2
+
+
+@pytest.mark.parametrize("explicit", [False, True])
+def test_kept_segments_make_space_for_a_dead_letter(path: Path, explicit: bool) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 20, max_attempts=1) as q, q.consumer() as c:
+        keep_two_segments(q, c)
+        q.put(b"bad")
+        limit(path, size=0)
+        if explicit:
+            c.reserve().dead_letter("bad")
+        else:
+            c.reserve().nack()
+        assert (c.reserve(0), len(q), [each.body for each in q.dead]) == (None, 0, [b"bad"])
+
+
+def test_kept_segments_make_space_for_an_item_larger_than_a_segment(path: Path) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 20) as q, q.consumer() as c:
+        keep_two_segments(q, c)
+        limit(path, size=0)
+        q.put_nowait(bytes(1_500_000))
+        assert c.take().body == bytes(1_500_000)
+
+
+def test_a_partly_created_dead_letter_queue_is_empty(path: Path) -> None:
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        q.put(b"bad")
+        limit(path, size=20_000)
+        with pytest.raises(mpqueue.NoSpace):
+            c.reserve().dead_letter("bad")
+        assert os.listdir(q.dead.path) == ["meta"]
+        assert (len(q.dead), list(q.dead), q.dead.redrive(), q.dead.purge()) == (0, [], 0, 0)
+
+
+def test_dead_letters_are_read_without_their_control_file(path: Path) -> None:
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        q.put(b"bad")
+        c.reserve().dead_letter("bad")
+    (path / "dead" / "control").unlink()
+    limit(path, size=0)
+    with mpqueue.Queue(path) as q:
+        assert (len(q.dead), [each.body for each in q.dead]) == (1, [b"bad"])
+        with pytest.raises(mpqueue.NoSpace):
+            q.dead.purge()
+
+
+def test_small_moves_need_little_space(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        q.put_many([b"first", b"second", b"third"])
+        c.reserve().dead_letter("bad")
+    monkeypatch.setenv("MPQ_BOOT_ID", "next")  # Recovery closes the last segment of both queues.
+    limit(path, size=64 << 10)
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        c.reserve().dead_letter("bad")
+        assert q.dead.redrive() == 2
+        assert [item.body for item in c.drain(ack="on_read")] == [b"third", b"first", b"second"]
+
+
+def test_a_tiny_max_bytes_is_not_suggested(path: Path) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 20):
+        limit(path, size=(3 << 20) + 8192)
+        assert "Puts fail" in findings(path, "disk")
+        assert "max_bytes" not in findings(path, "disk")
+
+
+@pytest.mark.parametrize("size", [1000, 25_000])
+def test_the_suggested_max_bytes_allows_for_unused_space_in_segments(path: Path, size: int) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 16) as q:
+        q.put(bytes(size))
+        limit(path, size=2 << 20)
+        (command,) = re.findall("`(.*?)`", findings(path, "disk"))
+        assert main(shlex.split(command)[1:]) == 0
+        with pytest.raises(mpqueue.Full):
+            q.put_many([bytes(size)] * 3000, atomic=False, timeout=0)

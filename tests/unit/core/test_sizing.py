@@ -76,6 +76,24 @@ def test_contradictory_limits_are_rejected(spool: Path) -> None:
         assert q.options == before
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "most"), [("max_item", 2 * MIB, MIB - 48), ("capacity", MIB, MIB // 64)]
+)
+def test_a_limit_that_max_bytes_cannot_hold_is_rejected(
+    spool: Path, name: str, value: int, most: int
+) -> None:
+    message = f"set {name} to at most {most},"
+    with pytest.raises(ValueError, match=message):
+        mpqueue.Queue(spool, max_bytes=MIB, **{name: value})
+    with mpqueue.Queue(spool, max_bytes=MIB) as q:
+        with pytest.raises(ValueError, match=message):
+            q.set_options(**{name: most + 1})
+        q.set_options(**{name: most})
+        with pytest.raises(ValueError, match=f"{name} is {most}, but"):
+            q.set_options(max_bytes=MIB - 1)
+        q.put_nowait(bytes(MIB - 48))
+
+
 def test_an_existing_queue_with_contradictory_limits_still_works(spool: Path) -> None:
     options = {"max_bytes": MIB, "segment_size": 64 * KIB, "max_segments": 4}
     _native.Queue(os.fsencode(spool), options=options).close()

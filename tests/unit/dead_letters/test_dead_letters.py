@@ -462,6 +462,21 @@ def test_an_oversized_dead_letter_does_not_block_the_others(open_queue: OpenQueu
         assert [item.body for item in c.drain(ack="on_read")] == [b"a", b"b", b"c"]
 
 
+def test_the_largest_item_can_be_redriven(spool: Path) -> None:
+    with mpqueue.Queue(spool, max_bytes=4096) as q, q.consumer() as c:
+        q.put(bytes(4096 - 48))
+        c.reserve().dead_letter("bad")
+        q.put(b"new")
+        with pytest.raises(mpqueue.Full):
+            q.dead.redrive()
+        c.take()
+        assert q.dead.redrive() == 1
+        c.reserve().dead_letter("bad")
+        q.set_options(max_bytes=4000)
+        with pytest.raises(mpqueue.TooLarge):
+            q.dead.redrive()
+
+
 def test_a_redrive_into_a_full_queue_reports_its_progress(spool: Path) -> None:
     with mpqueue.Queue(spool, capacity=3) as q, q.consumer() as c:
         q.put_many([b"x"] * 3)

@@ -111,7 +111,7 @@ def examine(path: str) -> Iterator[Advice]:
         yield from _history(view)
         yield from _backlog(view, report)
         yield from _retries(view)
-        yield from _disk_space(view)
+        yield from _disk_space(view, report)
         yield from _dead_letters(view)
     yield from _files(report, unchecked)
 
@@ -125,7 +125,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     waiting = _awaiting_dead_letter(view)
     if not (path / "meta").exists():  # If the file was lost, _files() reports that.
         if waiting is not None:
-            yield _stuck_item(view, waiting, room=0, empty=True)
+            yield _stuck_item(view, waiting, room=0)
         return
     counts = verify_sample(path)[0].counts
     with inspect(path) as letters:
@@ -138,7 +138,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         control = letters.source.control
         room = 0 if control is None else allocated_free_bytes(control)
     if waiting is not None and not problems:
-        yield _stuck_item(view, waiting, room, empty=not counts.depth)
+        yield _stuck_item(view, waiting, room)
     for text in problems:
         yield Advice("warning", "blocked", f"{cannot_store}: {text}")
     number = counts.ready
@@ -159,17 +159,16 @@ def _awaiting_dead_letter(view: Inspection) -> Record | None:
     return item if item is not None and item.seq == seq else None
 
 
-def _stuck_item(view: Inspection, item: Record, room: int, empty: bool) -> Advice:
+def _stuck_item(view: Inspection, item: Record, room: int) -> Advice:
     """Explain why `item` has not been dead-lettered yet.
 
-    `room` is the number of unused bytes in the segments of `dead/`, and `empty` is true if that
-    queue has no items or does not exist.
+    `room` is the number of unused bytes in the segments of `dead/`.
     """
     # The dead letter also stores the item's origin, the reason and the failure history.
     frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA
     name = f"item {item_name(item.id)}"
     if frame > room:
-        need = space.for_dead_letter(view, frame, empty)
+        need = space.for_dead_letter(view, frame)
         if cause := space.shortage(view.path, need) or blockage.try_allocation(
             view.path, need.size
         ):
@@ -358,7 +357,25 @@ def _retries(view: Inspection) -> Iterator[Advice]:
         yield Advice("warning", "retries", text)
 
 
-def _disk_space(view: Inspection) -> Iterator[Advice]:
+def _fitting_limits(view: Inspection, report: Report, available: int) -> list[str]:
+    """Return the assignments that keep the segment files within `available` bytes.
+
+    `max_bytes` alone does not bound the files, because segments can be partly unused. The list is
+    empty if the resulting queue would have no room for more items.
+    """
+    options, counts = view.options, report.counts
+    # Leave a tenth of the space for dead letters and other files, and one segment for copies.
+    segments = available * 9 // 10 // options["segment_size"] - 1
+    capacity = sizing.segment_capacity(options["segment_size"], segments)
+    max_bytes = min(options["max_bytes"] or capacity, capacity)
+    if segments < max(4, len(list_segments(view.path)) + 2) or sizing.is_full(
+        max_bytes - counts.backlog_bytes, counts.backlog_bytes, counts.depth
+    ):
+        return []
+    return blockage.valid_assignments({"max_bytes": max_bytes, "max_segments": segments}, options)
+
+
+def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
     options = view.options
     used = sum(allocated_bytes(file.stat()) for file in view.path.glob("segment-*"))
     limit = options["segment_size"] * options["max_segments"]
@@ -371,7 +388,7 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     others = (view.path / name for name in ("meta", "control", "cursor", "keys"))
     disk = os.statvfs(view.path)
     free = disk.f_bavail * disk.f_frsize
-    fitting = used + free - extra  # The highest max_bytes with which the files fit on the disk.
+    changes = _fitting_limits(view, report, used + free)
     used += sum(file.stat().st_size for file in others if file.exists())
     text = (
         f"{output.human_bytes(free)} free; the queue uses {output.human_bytes(used)} and may grow "
@@ -379,12 +396,12 @@ def _disk_space(view: Inspection) -> Iterator[Advice]:
     )
     if free < growth:
         text += ". Puts fail when the disk is full, so free some space"
-        # Do not suggest a lower max_bytes if old segments are kept for a few unacked items.
-        # max_bytes does not limit those segments, so lowering it would free no space.
+        # Do not suggest lower limits if old segments are kept for a few unacked items, because
+        # lowering the limits would not free those segments.
         if blockage.detached_segments(view):
             text += f"; {blockage.describe_detached(view)}"
-        elif free > extra:
-            text += f" or run {blockage.command(view, 'set', f'max_bytes={fitting}')}"
+        elif changes:
+            text += f" or run {blockage.command(view, 'set', *changes)}"
     yield Advice("warning" if free < growth else "ok", "disk", text)
     if disk.f_files and disk.f_favail < 2:
         text = "the disk is out of inodes, so puts fail when they need a new segment; delete files"

@@ -96,10 +96,14 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         return
     used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
+    if "capacity" in changes and options["max_bytes"]:
+        needed = changes["capacity"] * sizing.SMALLEST_FRAME
+        if needed > changes.get("max_bytes", options["max_bytes"]):
+            changes["max_bytes"] = max(needed, 2 * options["max_bytes"])
     if "max_segments" in reached and detached_segments(view):
         text += f"; {describe_detached(view)}"
     text += f"; {_ways_to_free_space(now)}"
-    if assignments := _valid_assignments(changes, options):
+    if assignments := valid_assignments(changes, options):
         text += f", or run {command(view, 'set', *assignments)}"
     yield text
 
@@ -171,17 +175,17 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
     return free
 
 
-def _valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
+def valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
     """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
 
     `max_segments` is capped at its maximum, or raised to it if the other changes require that.
-    Return an empty list if the limits cannot be raised.
+    Return an empty list if the limits would contradict each other.
     """
     if "max_segments" in changes:
         if options["max_segments"] == _SEGMENTS_MAX:
             return []
         changes["max_segments"] = min(changes["max_segments"], _SEGMENTS_MAX)
-    current = {**options, "max_bytes": options["max_bytes"] or 0}
+    current = {name: value or 0 for name, value in options.items()}
     for candidate in (changes, {**changes, "max_segments": _SEGMENTS_MAX}):
         with contextlib.suppress(ValueError):
             sizing.for_change(candidate, current)

@@ -80,7 +80,7 @@ def for_opening(view: Inspection) -> Need:
     return need
 
 
-def for_dead_letter(view: Inspection, frame_bytes: int, empty: bool) -> Need:
+def for_dead_letter(view: Inspection, frame_bytes: int) -> Need:
     """Return the free space needed to store one dead letter.
 
     This covers a new segment and any files of the dead-letter queue that do not exist yet.
@@ -89,7 +89,8 @@ def for_dead_letter(view: Inspection, frame_bytes: int, empty: bool) -> Need:
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))
     if not (path / "meta").exists():
         need = need.plus(Need((view.path / "meta").stat().st_size, 1))
-    return need.plus(for_segment(view.options["segment_size"], frame_bytes, empty))
+    # Like a put into an empty queue, a dead letter may use the smallest segment.
+    return need.plus(for_segment(view.options["segment_size"], frame_bytes, empty=True))
 
 
 def _for_files(view: Inspection, path: Path, key_window: int) -> Need:
