@@ -126,9 +126,10 @@ class Deliveries:
             if self.consumer.next_delay() is not None:
                 return False
             # The items that are waiting to be dead-lettered count as delayed. So do unflushed
-            # delayed items, which the consumer sees only after a flush.
+            # delayed items, which the consumer sees only after a flush. A checkpoint flushes them,
+            # and repeats any failed move after it has reclaimed the space of the acked items.
             if stuck := queue.stats().delayed_items:
-                queue.flush()
+                self.consumer.checkpoint()
                 if self.consumer.next_delay() is not None:
                     return False
                 if stuck := min(stuck, queue.stats().delayed_items):

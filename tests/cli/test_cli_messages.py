@@ -22,7 +22,6 @@ from mpqueue.cli.commands import doctor
 from mpqueue.cli.monitor import sampling, terminal
 from mpqueue.cli.monitor.sampling import histogram_json
 from mpqueue.cli.support import arguments, exit_codes, output, queues
-from mpqueue.reader import inspect
 
 
 def _stats(path: str, capsys: pytest.CaptureFixture[str]) -> dict[str, object]:
@@ -138,8 +137,7 @@ def test_doctor_and_stats_report_the_same_disk_usage(
 ) -> None:
     q = open_queue(durability="none", key_window=key_window)
     q.put(b"x", key=None if key_window is None else b"key")
-    with inspect(q.path) as view:
-        message = next(entry.text for entry in doctor._disk_space(view))
+    message = next(entry.text for entry in doctor.examine(q.path) if entry.topic == "disk")
     assert f"the queue uses {output.human_bytes(q.stats().disk_bytes)} " in message
 
 

@@ -273,8 +273,10 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
     status = mpq_flush(consumer->queue, call, error);
     for (int i = 0; i < 2 && status == MPQ_OK; i++)
         status = mpq_cursor_write(consumer, error);
-    if (status == MPQ_OK)
+    if (status == MPQ_OK) {
         mpq_reclaim(consumer);
+        mpq_dead_letter_retry_now(consumer); /* Reclamation may have freed the space it needs. */
+    }
     mpq_exit(consumer->queue);
     return status;
 }

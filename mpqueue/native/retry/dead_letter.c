@@ -7,8 +7,8 @@
  * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
  *     still delivered. In the meantime, the item counts as delayed. An ordered consumer receives
  *     the item again instead.
- * I4. These moves run only in calls that may sleep: mpq_reserve_wait() and mpq_dead_letter(). A
- *     move holds dead->mutex, which is acquired before any other lock. */
+ * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint() and
+ *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>
@@ -331,6 +331,18 @@ bool mpq_dead_letter_run(struct mpq_consumer *consumer)
     }
     pthread_mutex_unlock(&consumer->dead_letters->mutex);
     return moved;
+}
+
+void mpq_dead_letter_retry_now(struct mpq_consumer *consumer)
+{
+    mpq_mutex_lock(&consumer->mutex);
+    struct mpq_dead_letters *dead = consumer->dead_letters;
+    const bool failed = dead != NULL && dead->count != 0 && dead->after_ns != 0;
+    if (failed)
+        dead->after_ns = 0;
+    mpq_mutex_unlock(&consumer->mutex);
+    if (failed)
+        (void)mpq_dead_letter_run(consumer);
 }
 
 /* ---- explicit dead-lettering of an in-flight item */

@@ -28,6 +28,9 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
  * any item was moved, was recorded as lost, or was made ready again because its move failed and the
  * consumer is ordered. The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
+
+/* Repeats the moves that failed, without waiting for their retry time. The caller holds no lock. */
+void mpq_dead_letter_retry_now(struct mpq_consumer *consumer);
 void mpq_dead_letter_close(struct mpq_consumer *consumer);
 void mpq_dead_letter_free(struct mpq_consumer *consumer);
 

@@ -230,3 +230,17 @@ def test_the_suggested_max_bytes_allows_for_unused_space_in_segments(path: Path,
         assert main(shlex.split(command)[1:]) == 0
         with pytest.raises(mpqueue.Full):
             q.put_many([bytes(size)] * 3000, atomic=False, timeout=0)
+
+
+def test_exec_uses_the_space_that_it_freed_for_a_dead_letter(path: Path) -> None:
+    with mpqueue.Queue(path, segment_size=1 << 20, max_attempts=1) as q:
+        q.put(b"bad")
+        q.put_many([bytes(900_000)] * 6, atomic=False)
+    limit(path, size=0)
+    command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--"]
+    done = subprocess.run(
+        [*command, "sh", "-c", "test $(wc -c) != 3"], capture_output=True, text=True, timeout=60
+    )
+    assert "6 done, 1 failed attempt, 1 dead letter" in done.stderr
+    with mpqueue.Queue(path) as q:
+        assert (len(q), len(q.dead)) == (0, 1)
