@@ -41,9 +41,8 @@ class Options:
         capacity: The maximum number of unacked items. Default None (no limit).
         max_bytes: The maximum total size of the frames of unacked items, at least 64 bytes. It
             determines `segment_size` and `max_segments` unless they are given, in which case they
-            must be able to hold this many bytes. It must allow `capacity` empty items, and one item
-            of `max_item` bytes unless that option has its default value. Default None (only the
-            segments limit the size).
+            must be able to hold this many bytes. It must allow one item of `max_item` bytes, unless
+            that option has its default value. Default None (only the segments limit the size).
         max_item: The maximum size of a body, 1 byte to 2 GiB. Headers have a separate limit of
             61,440 bytes. Default 64 MiB.
         durability: The flush policy. Under "sync" and "group", a put returns once the item is on

@@ -103,17 +103,6 @@ def _check_max_item(options: Mapping[str, Any]) -> None:
         )
 
 
-def _check_capacity(options: Mapping[str, Any]) -> None:
-    """Raise ValueError if `capacity` items would exceed `max_bytes` even if they were empty."""
-    max_bytes, capacity = options.get("max_bytes", 0), options.get("capacity", 0)
-    needed = capacity * SMALLEST_FRAME
-    if SMALLEST_FRAME <= max_bytes < needed:
-        raise ValueError(
-            f"capacity is {capacity}, but max_bytes={max_bytes} cannot hold that many items; set "
-            f"capacity to at most {max_bytes // SMALLEST_FRAME}, or max_bytes to at least {needed}"
-        )
-
-
 def _check_segments(options: Mapping[str, Any]) -> None:
     """Raise ValueError if the segments cannot hold `max_bytes`.
 
@@ -137,7 +126,6 @@ def _check_segments(options: Mapping[str, Any]) -> None:
 _CHECKS = {
     "max_segments": _check_segments,
     "max_item": _check_max_item,
-    "capacity": _check_capacity,
 }
 
 

@@ -76,9 +76,7 @@ def test_contradictory_limits_are_rejected(spool: Path) -> None:
         assert q.options == before
 
 
-@pytest.mark.parametrize(
-    ("name", "value", "most"), [("max_item", 2 * MIB, MIB - 48), ("capacity", MIB, MIB // 64)]
-)
+@pytest.mark.parametrize(("name", "value", "most"), [("max_item", 2 * MIB, MIB - 48)])
 def test_a_limit_that_max_bytes_cannot_hold_is_rejected(
     spool: Path, name: str, value: int, most: int
 ) -> None:
