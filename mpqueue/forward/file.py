@@ -34,6 +34,10 @@ class LinesFile:
             raise ValueError(f"{url!r}: the only options are the integers max_bytes and backups")
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
+        if 0 in (self._max_bytes, self._backups):
+            raise ValueError(f"{url!r}: max_bytes and backups must be at least 1, or be omitted")
+        if self._backups and not self._max_bytes:
+            raise ValueError(f"{url!r}: backups requires max_bytes, which enables rotation")
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._file: RotatingFile | None = None

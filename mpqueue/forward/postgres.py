@@ -21,6 +21,7 @@ import re
 import struct
 import uuid
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from operator import attrgetter
 from typing import Any
@@ -31,6 +32,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres
+from mpqueue.exceptions import WeakDurability
 from mpqueue.forward.postgres_copy import Copy
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
@@ -142,7 +144,9 @@ class PostgresTables:
                 )
             for table, columns in _TABLES.items():
                 if self._options.create:
-                    database.create(table, f"CREATE TABLE IF NOT EXISTS {table} ({columns})")
+                    # _check_tables() decides whether an existing unlogged table is acceptable.
+                    with suppress(WeakDurability):
+                        database.create(table, f"CREATE TABLE IF NOT EXISTS {table} ({columns})")
             self._queue = self._claim(source)
             self._check_tables()
 

@@ -124,7 +124,8 @@ def test_a_file_of_another_queue_is_refused(
     assert "another queue" in forward_once(f"file:{tmp_path}/out", code=7)
     assert "not a regular file" in forward_once("file:/dev/null", code=7)
     assert "No such file" in forward_once(f"file:{tmp_path}/no/out", code=74)
-    for url in ("file:", "file://host/out", "file:/out?max=1", "file:/out?backups=x"):
+    options = ("max=1", "backups=x", "backups=1", "max_bytes=0", "max_bytes=9&backups=0")
+    for url in ("file:", "file://host/out", *(f"file:/out?{each}" for each in options)):
         forward_once(url, code=2)
     assert len(q) == 1
 

@@ -392,6 +392,9 @@ def test_tables_are_checked_on_every_connection(
     _, url, client = schema
     client.execute(change)
     assert why in forward_once(url, code=7)
+    if "unlogged" in why:
+        assert why in forward_once(url, "--create", code=7)
+        forward_once(url, "--create", "--allow-weak")
 
 
 def test_check_reports_an_unwritable_redis_and_unknown_settings(
