@@ -67,6 +67,19 @@ class WorkerEnd:
     tokens: socket.socket
     batch: Connection
     lifeline: Connection
+    stdout: Connection | None = None  # The pipe of a `Capture`, if output is being collected.
+    marker: bytes = b""
+
+    def redirect_stdout(self) -> None:
+        """Send stdout to the supervisor, if it collects the output of jobs."""
+        if self.stdout is not None:
+            os.dup2(self.stdout.fileno(), 1)
+            os.set_inheritable(self.stdout.fileno(), False)
+
+    def end_output(self) -> None:
+        """Mark the end of a job's output. Call this once per job, before reporting the job."""
+        if self.stdout is not None:
+            os.write(self.stdout.fileno(), self.marker)
 
     def die_with_supervisor(self) -> None:
         """Start a process group that the kernel kills when the supervisor closes `lifeline`.

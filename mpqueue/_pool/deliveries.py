@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._pool.monitor import Monitor
+from mpqueue._pool.capture import JobOutput
+from mpqueue._pool.monitor import AckGate, Monitor
 from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time, item_name
@@ -56,6 +57,7 @@ class Deliveries:
         consumer: Consumer[Any],
         policy: Policy,
         monitor: Monitor,
+        gate: AckGate,
         summary: Summary,
         stop: Callable[[Exception | None], object],
     ) -> None:
@@ -64,7 +66,7 @@ class Deliveries:
         self._monitor = monitor
         self._summary = summary
         self._stop = stop
-        self._gate = monitor.ack_gate()
+        self._gate = gate
         self._options = consumer.queue.options
         # The dead-letter reason of each rejected item for which there was no space, by item ID.
         self._rejected: dict[str, str] = {}
@@ -146,20 +148,23 @@ class Deliveries:
             for item in items:
                 item._count_attempt()
 
-    def ack(self, items: Items) -> None:
-        """Settle items whose job succeeded, unless the gate defers their ack."""
-        if not self._gate.hold(items):
+    def ack(self, items: Items, outputs: Sequence[JobOutput] = ()) -> None:
+        """Settle items whose jobs succeeded, as soon as their `outputs` have been delivered."""
+        if outputs:
+            self._gate.hold(items, outputs)
+        else:
             self._ack(items)
 
-    def settle_deferred(self, idle: bool, signalled: bool) -> bool:
-        """Ack the items that the gate no longer holds, and return whether it holds any others."""
+    def settle_deferred(self, signalled: bool) -> bool:
+        """Ack the items whose output has been delivered, and return whether any output remains."""
         try:
-            while self._gate.held and (items := self._gate.take(idle, signalled)):
+            while self._gate.holding and (items := self._gate.take(signalled)):
                 self._ack(items)
         except Exception as error:
             self.release(self._gate.abandon())
-            self._stop(error)
-        return bool(self._gate.held)
+            # After a signal, the exit status must report the signal rather than the lost reader.
+            self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
+        return self._gate.holding
 
     def _ack(self, items: Items) -> None:
         with self._handling_errors():
@@ -190,12 +195,12 @@ class Deliveries:
     def fail(self, item: Item[Any], cause: str, reason: str, details: str = "") -> None:
         """Retry an item whose job failed, or dead-letter it if that was its last attempt.
 
-        `cause` and `details` are reported, and `reason` is stored with the dead letter. If stdout
-        has lost its reader, the item is released instead and the run stops.
+        `cause` and `details` are reported, and `reason` is stored with the dead letter. If the job
+        wrote directly to a stdout without a reader, the item is released instead and the run stops.
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
-        if _stdout_is_broken():
+        if not self._gate.captures and _stdout_is_broken():
             self.release([item])
             self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
             return
@@ -274,7 +279,7 @@ class Deliveries:
 
 
 def _stdout_is_broken() -> bool:
-    """Return whether stdout, which the jobs inherit, has lost its reader."""
+    """Return whether stdout has lost its reader."""
     poller = select.poll()
     poller.register(1, 0)
     return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))

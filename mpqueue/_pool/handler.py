@@ -46,6 +46,7 @@ def main(application: Application, end: WorkerEnd, method: str, inherited: outpu
     files that the supervisor has open for buffered writing. Otherwise, `inherited` is empty.
     """
     end.die_with_supervisor()
+    end.redirect_stdout()
     if method == "fork":
         output.after_fork()
     _configure_process(end)
@@ -72,6 +73,8 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
             return
         files = output.OpenFiles(inherited)
         stray_errors.install()
+        _flush_stdout()
+        end.end_output()
         end.send(Report("ready"))
         pid = os.getpid()
         try:
@@ -104,6 +107,7 @@ def _run_jobs(
                 raise
             except Exception as error:
                 cause = f"cannot be decoded as {codec.name!r}: {_summarize(error)}"
+                end.end_output()
                 end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running = record
@@ -123,8 +127,18 @@ def _run_jobs(
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
+            _flush_stdout()
+            end.end_output()
             end.send(_report(position, error))
+        else:
+            end.end_output()
         job.running = None
+
+
+def _flush_stdout() -> None:
+    """Keep buffered text from becoming part of the next job's output."""
+    with contextlib.suppress(Exception):
+        sys.stdout.flush()
 
 
 def _report(position: int, error: BaseException) -> Report:

@@ -2,37 +2,56 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections import deque
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from mpqueue._core.consumer import Item
+from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.summary import Summary
 from mpqueue._util import log
 
+_SHOWN_MAX = 1 << 16
+
 
 class AckGate:
-    """Decides when the items of successful jobs are acked. By default, they are acked at once."""
+    """Delivers the output of successful jobs, and holds their items until it has done so.
 
-    def __init__(self) -> None:
-        self.held: deque[Sequence[Item[Any]]] = deque()
+    With this default implementation, jobs write directly to stdout and nothing is held.
+    """
 
-    def hold(self, items: Sequence[Item[Any]]) -> bool:
-        """Return whether the ack must be deferred, and if so, add the items to `held`."""
+    captures = False
+    """Whether the supervisor must collect the stdout of each job."""
+
+    @property
+    def holding(self) -> bool:
+        """Whether any output has not been delivered yet."""
         return False
 
-    def take(self, idle: bool, signalled: bool) -> Sequence[Item[Any]]:
+    @property
+    def full(self) -> bool:
+        """Whether so much output is waiting that no further job may start."""
+        return False
+
+    def poll_targets(self) -> Iterable[tuple[int, int, Callable[[], object]]]:
+        """Return the descriptors that the event loop must watch, with events and callbacks."""
+        return ()
+
+    def hold(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
+        """Start to deliver `outputs`. `items` are held only if there is any output."""
+
+    def take(self, signalled: bool) -> Sequence[Item[Any]]:
         """Remove and return the held items that may be acked, or raise if they never can be.
 
-        `idle` says that no job is running, and `signalled` that a shutdown was requested.
+        `signalled` says that a shutdown was requested.
         """
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:
         """Remove and return all held items."""
-        held, self.held = self.held, deque()
-        return [item for items in held for item in items]
+        return ()
 
 
 class Monitor:
@@ -49,6 +68,17 @@ class Monitor:
     def report(self, text: str, details: str = "") -> None:
         """Report a failure or a change of state. `details` is a traceback, if there is one."""
         log.warn("%s", f"{text}\n{details}".rstrip())
+
+    def show_failed(self, outputs: Sequence[JobOutput]) -> None:
+        """Copy the end of the collected stdout of an unsuccessful job to stderr."""
+        for output in outputs:
+            with contextlib.suppress(OSError):
+                data = output.read(max(0, output.size - _SHOWN_MAX), _SHOWN_MAX)
+                self.write_stderr(data.removesuffix(b"\n") + b"\n")
+
+    def write_stderr(self, data: bytes) -> None:
+        """Write `data` to stderr."""
+        print(data.decode(errors="replace"), end="", file=sys.stderr, flush=True)
 
     def started(self) -> None:
         """Note that the supervisor has taken the consumer role."""

@@ -94,6 +94,10 @@ class Scheduler(Supervisor):
             yield worker.channel.fileno(), select.POLLIN, activate
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
+            # Do not wake up for the marker of each short job that prints nothing. If the first
+            # output fills the pipe, the worker waits until its batch is recalled.
+            if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):
+                yield from worker.stdout.poll_targets()
 
     def next_deadline(self) -> float:
         if len(self._workers) < self._staffing.processes and not self.stopping:
@@ -173,6 +177,7 @@ class Scheduler(Supervisor):
         for report in worker.channel.receive():
             if report.kind == "ready":
                 worker.ready, self._killed_starts = True, 0
+                self.gate.hold((), worker.outputs(1))
             elif report.kind == "start_failed":
                 error = WorkerStartError(report.cause)
                 if report.details:
@@ -187,11 +192,12 @@ class Scheduler(Supervisor):
             else:
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
+                self.monitor.show_failed(worker.outputs(1))
                 self._settle(item, report)
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            self.deliveries.ack(items)
+            self.deliveries.ack(items, worker.outputs(len(items)))
 
     def _settle(self, item: Any, report: Report) -> None:
         if report.kind == "failed":
@@ -214,7 +220,9 @@ class Scheduler(Supervisor):
     def _start_worker(self) -> None:
         staffing = self._staffing
         try:
-            self._workers.append(Worker(staffing.context, self._application, staffing.max_tasks))
+            self._workers.append(
+                Worker(staffing.context, self._application, staffing.max_tasks, self.gate.captures)
+            )
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             self.stop(
                 WorkerStartError(
@@ -250,6 +258,11 @@ class Scheduler(Supervisor):
                     self.deliveries.fail(worker.items[0], cause, cause)
             elif not (worker.ready or self.stopping):
                 self._start_failed(code, cause)
+            rest = worker.stdout.finish() if worker.stdout else []
+            if worker.quitting and not failure:
+                self.gate.hold((), rest)
+            else:
+                self.monitor.show_failed(rest)
 
     def _quit(self, worker: Worker) -> None:
         """Tell an idle worker to exit within the rest of the grace period.

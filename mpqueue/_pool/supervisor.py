@@ -70,6 +70,7 @@ class Supervisor(ABC):
         self.queue = queue
         self.policy = policy
         self.monitor = monitor
+        self.gate = monitor.ack_gate()
         self.shutdown = shutdown
         self.summary = Summary()
         self.stopping = False
@@ -122,9 +123,14 @@ class Supervisor(ABC):
         with self.shutdown.listening(self.monitor.signalled):
             with contextlib.ExitStack() as cleanup:
                 cleanup.callback(self._release_role)
-                cleanup.callback(self.close)
-                while self._step():
-                    pass
+                try:
+                    while self._step():
+                        pass
+                finally:
+                    self.close()
+                # Children may have written more output while they were exiting.
+                while self.has_role and self._awaits_output(time.monotonic()):
+                    self.sleep(time.monotonic() + _DEFERRED_POLL_S)
             self.finish()
         self.summary.signal = self.shutdown.signal
 
@@ -143,10 +149,10 @@ class Supervisor(ABC):
             wake_at = now + _ROLE_POLL_S
         deferred = False
         if self.has_role:
-            deferred = self.deliveries.settle_deferred(not self.busy(), self.shutdown.requested)
+            deferred = self._awaits_output(now)
             wake_at = self.monitor.update(self.summary)
-            exhausted = not self.stopping and self.dispatch()
-        if deferred and not self.shutdown.immediate and self._grace_remains(now):
+            exhausted = not (self.stopping or self.gate.full) and self.dispatch()
+        if deferred:
             wake_at = min(wake_at, now + _DEFERRED_POLL_S)
         elif not self.busy() and (
             self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
@@ -157,7 +163,10 @@ class Supervisor(ABC):
         self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
         return True
 
-    def _grace_remains(self, now: float) -> bool:
+    def _awaits_output(self, now: float) -> bool:
+        """Ack the jobs whose output was delivered, and return whether to wait for the others."""
+        if not self.deliveries.settle_deferred(self.shutdown.requested) or self.shutdown.immediate:
+            return False
         # `_grace_ends` is reset to infinity when the grace period ends.
         return not self.stopping or self.policy.grace is None or now < self._grace_ends < math.inf
 
@@ -172,7 +181,9 @@ class Supervisor(ABC):
             if now >= self._role_deadline:
                 self.stop(busy)
             return False
-        self.deliveries = Deliveries(consumer, self.policy, self.monitor, self.summary, self.stop)
+        self.deliveries = Deliveries(
+            consumer, self.policy, self.monitor, self.gate, self.summary, self.stop
+        )
         self.has_role = True
         self.monitor.started()
         return True
@@ -182,7 +193,11 @@ class Supervisor(ABC):
         poller = select.poll()
         callbacks = {}
         wakeup = (self.shutdown.fileno(), select.POLLIN, self.shutdown.clear)
-        for descriptor, events, callback in (wakeup, *self.poll_targets()):
+        for descriptor, events, callback in (
+            wakeup,
+            *self.gate.poll_targets(),
+            *self.poll_targets(),
+        ):
             poller.register(descriptor, events)
             callbacks[descriptor] = callback
         if watch_queue:

@@ -8,11 +8,13 @@ import os
 import select
 import signal
 import time
+from multiprocessing.connection import Connection
 from typing import Any
 
 from mpqueue._core.consumer import Item
 from mpqueue._native import pidfd_open
 from mpqueue._pool import handler, output
+from mpqueue._pool.capture import Capture, JobOutput
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
@@ -23,18 +25,31 @@ class Worker(Child):
 
     items: list[Item[Any]]
 
-    def __init__(self, context: Any, application: handler.Application, tasks: float) -> None:
-        """Start a process that may run up to `tasks` jobs."""
+    def __init__(
+        self, context: Any, application: handler.Application, tasks: float, capture: bool
+    ) -> None:
+        """Start a process that may run up to `tasks` jobs. `capture` collects its stdout."""
         self.channel = Channel()
+        self.stdout: Capture | None = None
+        end = self.channel.worker_end
         try:
+            if capture:
+                end.marker = os.urandom(16)
+                self.stdout = Capture(end.marker)
+                end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
             inherited = output.before_fork() if method == "fork" else []
-            arguments = (application, self.channel.worker_end, method, inherited)
+            arguments = (application, end, method, inherited)
             self._process = context.Process(target=handler.main, args=arguments)
             self._process.start()
         except BaseException:
             self.channel.close()
+            if self.stdout is not None:
+                self.stdout.close()
             raise
+        finally:
+            if end.stdout is not None:
+                end.stdout.close()
         self.pid = self._process.pid
         # Detect the worker's exit with a pidfd, which needs Linux 5.3. The fallback, the sentinel
         # pipe of multiprocessing, misses the exit while a subprocess of a job keeps that pipe open.
@@ -84,6 +99,10 @@ class Worker(Child):
         taken, self.items = self.items[:number], self.items[number:]
         self.first += len(taken)
         return taken
+
+    def outputs(self, jobs: int) -> list[JobOutput]:
+        """Remove and return the collected output of the next `jobs` finished jobs."""
+        return [] if self.stdout is None else self.stdout.take(jobs)
 
     def recall(self) -> tuple[list[Item[Any]], bool]:
         """Take back the jobs that have not started.

@@ -88,10 +88,12 @@ def run(args: argparse.Namespace) -> int:
     or an undecodable item determines it.
     """
     sys.path.insert(0, os.getcwd())
-    # If stdout was closed at startup, redirect it to /dev/null so that print() does not fail.
     if sys.__stdout__ is None:
-        with open(os.devnull, "wb") as null:
-            os.dup2(null.fileno(), 1)
+        # Treat a closed stdout as a pipe without a reader, so that a job that prints stays queued.
+        reading, writing = os.pipe()
+        os.dup2(writing, 1)
+        os.close(reading)
+        os.close(writing)
     with _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 

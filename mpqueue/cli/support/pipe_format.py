@@ -5,7 +5,8 @@ The data cannot show the format: a newline may separate two items or belong to o
 announces the format with a POSIX record lock on the pipe. The lock does not affect other programs.
 The lock's offset encodes the format and the process ID, so that several writers can share a pipe.
 
-In the same way, `put` and `import` announce themselves to an `exec` or `work` that writes to them.
+In the same way, `exec` and `work` announce that they write the output of jobs, and `put` and
+`import` announce the format that they read.
 """
 
 from __future__ import annotations
@@ -20,14 +21,19 @@ from mpqueue.cli.support.exit_codes import UsageError
 AMBIGUOUS = "ambiguous"
 """The format of a single item whose body contains the separator that follows it."""
 
+JOBS = "jobs"
+"""The format of `exec` and `work`, which end the output of each job as the reader requires."""
+
+ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
+
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
-_FORMATS = (*_OPTIONS, AMBIGUOUS)
+_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS)
+_READ_FORMATS = (*_OPTIONS, "full", "file")
 # The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
 # lock.
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
-_STORES = _FIRST - 2
-_PARTIAL = _FIRST - 4
+_READERS = _FIRST - 16
 _FLOCK = struct.Struct("hhqqi4x")
 
 
@@ -38,36 +44,32 @@ def announce(descriptor: int, form: str) -> None:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
 
 
-def announce_reader(descriptor: int, partial: bool = False) -> None:
-    """Announce that this process stores what it reads from a pipe.
-
-    `partial` says that it holds the start of an item, which it cannot store yet.
-    """
+def announce_reader(descriptor: int, form: str) -> None:
+    """Announce that this process reads the format `form` from a pipe, and stores the items."""
+    offset = _READERS + _READ_FORMATS.index(form)
     with contextlib.suppress(OSError):
-        fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _STORES)
-        operation = fcntl.LOCK_SH | fcntl.LOCK_NB if partial else fcntl.LOCK_UN
-        fcntl.lockf(descriptor, operation, 1, _PARTIAL)
+        fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, offset)
 
 
-def reader_stores(descriptor: int) -> bool:
-    """Return whether `put` or `import` reads the pipe."""
-    return _locked(descriptor, _STORES, 1)
+def reader_format(descriptor: int) -> str | None:
+    """Return the format in which `put` or `import` reads the pipe, or None if neither does."""
+    for index, form in enumerate(_READ_FORMATS):
+        if _locked(descriptor, _READERS + index, 1):
+            return form
+    return None
 
 
-def reader_has_partial_item(descriptor: int) -> bool:
-    """Return whether `put` or `import` has removed input from the pipe that it has not stored."""
-    return _locked(descriptor, _PARTIAL, 1)
+def carries_jobs(descriptor: int) -> bool:
+    """Return whether `exec` or `work` writes to the pipe."""
+    return _announced(descriptor, _FORMATS.index(JOBS), 1)
 
 
 def check(descriptor: int, form: str) -> None:
-    """Raise UsageError if `get` writes to the pipe in a format that cannot be read as `form`.
-
-    The formats must be equal, except that "jsonl" can also be read as "lines".
-    """
+    """Raise UsageError if the writer of the pipe uses a format that cannot be read as `form`."""
     if not _announced(descriptor, 0, len(_FORMATS)):
         return
     for index, written in enumerate(_FORMATS):
-        readable = written == form or (written, form) == ("jsonl", "lines")
+        readable = written == form or (written == JOBS and form != "file")
         if not readable and _announced(descriptor, index, 1):
             raise UsageError(f"{_problem(written, form)}. The unread items stay in their queue")
 
@@ -83,14 +85,14 @@ def _locked(descriptor: int, offset: int, length: int) -> bool:
         kind, _, start, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
     except OSError:
         return False
-    return bool(kind != fcntl.F_UNLCK and start >= _PARTIAL)
+    return bool(kind != fcntl.F_UNLCK and start >= _READERS)
 
 
 def _problem(written: str, form: str) -> str:
     if form == "file":
         return (
-            "--file must read all of its input before it can store it, so `mpqueue get` would ack "
-            "the item too early; pass --frame u32 to both commands instead"
+            "--file must read all of its input before it can store it, so the writer would ack "
+            "its items too early; pass --frame u32 to both commands instead"
         )
     if written == AMBIGUOUS:
         return (

@@ -18,7 +18,6 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.output import attribute_errors_to
 
 CHUNK = 1 << 20
-_ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 
 def is_stream(descriptor: int) -> bool:
@@ -35,12 +34,12 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
-            different format to the pipe.
+            different format to the pipe, or the output of `exec` or `work` is truncated.
     """
     with attribute_errors_to("stdin"), contextlib.ExitStack() as stack:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
-            pipe_format.announce_reader(descriptor)
+            pipe_format.announce_reader(descriptor, form)
             peek = _pipe_peeker(descriptor, stack)
         elif stat.S_ISSOCK(mode):
             peek = _socket_peeker(descriptor, stack)
@@ -50,12 +49,12 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
                 if stat.S_ISREG(mode) and (size := os.fstat(descriptor).st_size):
                     progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
             return
+        jobs, partial = pipe_format.carries_jobs(descriptor), False
         while chunk := peek(CHUNK):
+            jobs = jobs or pipe_format.carries_jobs(descriptor)
             pipe_format.check(descriptor, form)
             yield chunk
-            if stat.S_ISFIFO(mode):
-                partial = form == "file" or not chunk.endswith(_ENDINGS.get(form, b""))
-                pipe_format.announce_reader(descriptor, partial)
+            partial = not chunk.endswith(pipe_format.ENDINGS.get(form, b""))
             # Check that the pipe still starts with the chunk. Otherwise this would discard input
             # that was never stored.
             if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:
@@ -63,6 +62,11 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
                     "another process is reading from the same stdin, so items may have been split "
                     "or put twice; give each process its own pipe"
                 )
+        if jobs and partial:
+            raise UsageError(
+                "the input ends inside an item, because `mpqueue exec` or `mpqueue work` stopped "
+                "while writing it; the incomplete item was not put. Run the pipeline again"
+            )
 
 
 def _socket_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:

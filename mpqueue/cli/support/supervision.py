@@ -9,8 +9,8 @@ from mpqueue._pool.monitor import AckGate, Monitor
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
 from mpqueue.cli.support import arguments, stdout_pipe
-from mpqueue.cli.support.deferred_acks import PipeGate
 from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.watchdog import watchdog
 
 
@@ -64,7 +64,7 @@ class ServiceMonitor(Monitor):
     def ack_gate(self) -> AckGate:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             if (reader := stdout_pipe.Reader()).is_pipe:
-                return PipeGate(reader)
+                return StdoutRelay(reader, self.report)
         return AckGate()
 
     def output_stalled(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 import mpqueue
 from exec_rig import EXEC, Rig, rig
 from forked_cli import run_cli
+from mpqueue.cli.support import pipe_format
 
 __all__ = ["rig"]
 
@@ -21,7 +23,7 @@ LINE = ["--", "sh", "-c", "cat; echo"]
     [
         (["exec", *LINE], False, 0),
         (["exec", *LINE], True, 141),
-        (["exec", "--", "cat"], True, 2),
+        (["exec", "--", "cat"], False, 0),
         (["work", "builtins:print", "-j1"], True, 141),
     ],
 )
@@ -36,6 +38,69 @@ def test_items_stay_queued_until_put_has_stored_the_output(
         with subprocess.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
             assert subprocess.run(argv, stdout=put.stdin, check=False).returncode == code
         assert (len(rig.q), len(target)) == ((3, 0) if sealed else (0, 3))
+
+
+HANDLER = """
+import os
+def handle(value):
+    print(value.decode(), end=":", flush=value != b"3")
+    if value == b"3":
+        raise RuntimeError
+    if value == b"5":
+        os._exit(1)
+    with open("/dev/stdout", "w") as file:
+        file.write("x" * (1_100_000 if value == b"7" else 5000))
+"""
+SCRIPT = """
+read x; printf $x:; case $x in 3) exit 1;; 5) kill -9 $$;; 7) n=1100000;; *) n=5000;; esac
+head -c $n /dev/zero | tr '\\0' x >/dev/stdout &
+"""
+
+
+@pytest.mark.parametrize("words", [["exec", "--", "sh", "-c", SCRIPT], ["work", "jobs:handle"]])
+def test_put_stores_the_whole_output_of_successful_jobs_only(rig: Rig, words: list[str]) -> None:
+    (rig.where / "jobs.py").write_text(HANDLER)
+    rig.q.put_many([b"%d" % n for n in range(20)])
+    argv = [*EXEC[:-1], words[0], "--until-empty", "-j3", "--max-attempts=1", rig.q.path]
+    with mpqueue.Queue(rig.where / "target") as target:
+        with subprocess.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
+            done = subprocess.run(
+                [*argv, *words[1:]],
+                stdout=put.stdin,
+                stderr=subprocess.PIPE,
+                cwd=rig.where,
+                check=False,
+            )
+        stored = sorted(target.get_nowait() for _ in range(len(target)))
+    sizes = {n: 1_100_000 if n == 7 else 5000 for n in range(20) if n not in (3, 5)}
+    assert stored == sorted(b"%d:" % n + b"x" * size for n, size in sizes.items())
+    assert (done.returncode, put.returncode, len(rig.q)) == (9, 0, 0)
+    assert {b"3:", b"5:"} <= set(done.stderr.splitlines())
+
+
+def test_put_does_not_store_a_truncated_output(tmp_path: Path) -> None:
+    argv = [*EXEC[:-1], "put", tmp_path / "target", "--print-seq"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as put:
+        pipe_format.announce(put.stdin.fileno(), pipe_format.JOBS)
+        os.write(put.stdin.fileno(), b"whole\npar")
+        put.stdout.readline()
+    with mpqueue.Queue(tmp_path / "target") as target:
+        assert (put.returncode, len(target)) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("writer", "reader"),
+    [(["get", "--jsonl"], []), (["exec", "--until-empty", "--", "cat"], ["--frame", "u32"])],
+)
+def test_a_mismatched_format_is_not_stored(rig: Rig, writer: list[str], reader: list[str]) -> None:
+    rig.q.put(b"1")
+    with mpqueue.Queue(rig.where / "target") as target:
+        argv = [*EXEC[:-1], "put", target.path, *reader]
+        with subprocess.Popen(argv, stdin=subprocess.PIPE) as put:
+            argv = [*EXEC[:-1], writer[0], rig.q.path, *writer[1:]]
+            code = subprocess.run(argv, stdout=put.stdin, check=False).returncode
+        assert 2 in (code, put.returncode)
+        assert (len(rig.q), len(target)) == (1, 0)
 
 
 def test_jobs_do_not_wait_for_an_ordinary_reader(rig: Rig) -> None:

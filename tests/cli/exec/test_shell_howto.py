@@ -58,10 +58,11 @@ def _shell(home: Path, script: str) -> str:
 
 
 def test_shell_examples_work(home: Path) -> None:
-    pipe, worker, filtered, orders, batches = _blocks("sh")
+    pipe, worker, filtered, piped, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]
     assert _shell(home, worker).splitlines() == ["1.jpg.gz", "2 of 3.jpg.gz"]
     assert _shell(home, filtered).split() == ["APPLE", "PEAR"]
+    assert _shell(home, piped).split() == ["CHERRY", "PLUM"]
     status, twelve, fifteen, *dead = _shell(home, orders).splitlines()
     assert (status, twelve, fifteen) == ("status 9", "12", "15")
     assert [line.split("  ")[4] for line in dead] == [

@@ -186,12 +186,12 @@ def test_a_broken_stdout_stops_the_pool_without_charging_jobs(rig: Rig, kind: st
     assert (process.wait(), rig.charged(), rig.dead()) == (141, {0: 0, 1: 0}, {})
 
 
-def test_a_closed_stdout_does_not_fail_jobs(rig: Rig) -> None:
-    rig.put("print")
+def test_a_closed_stdout_keeps_the_jobs_that_print_queued(rig: Rig) -> None:
+    rig.put("ok", "print")
     script = "import os, sys; os.close(1); os.execv(sys.executable, sys.argv[1:])"
     command = (sys.executable, "-B", "-m", "mpqueue", "work", rig.q.path, "pool_jobs:handle")
     process = rig.start_python("-c", script, *command, "--max-attempts=1", "--until-empty")
-    assert process.wait() == 0
+    assert (process.wait(), rig.charged(), rig.dead()) == (141, {1: 0}, {})
 
 
 def test_a_crash_keeps_the_output_of_earlier_jobs(rig: Rig) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import signal
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 
 import mpqueue
+from mpqueue._pool.capture import Capture
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import descriptors
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
@@ -68,17 +71,25 @@ class Command(Child):
         body: bytes | memoryview,
         environ: Mapping[bytes, bytes],
         relay: StderrRelay,
+        capture: bool,
     ) -> None:
-        """Start the process, or raise OSError."""
+        """Start the process, or raise OSError. `capture` collects its stdout."""
         self.items = items
         self._reaper = reaper
         self.input_offset = 0
         """The file offset at which the command left its stdin. `finish` sets it."""
         self.last_item_offset = 0
         """The offset of the last item in stdin."""
+        self.exited_at = math.inf
+        """The monotonic time since which only subprocesses can keep stdout open."""
+        self.reported = False
+        """Whether the wait for those subprocesses has been reported."""
         self._stdin = -1
+        self.stdout: Capture | None = None
         self.pipe = relay.open_pipe()
         try:
+            if capture:
+                self.stdout = Capture()
             # Pass the input in an in-memory file, because writing to a pipe would block the
             # supervisor if the command did not read its stdin.
             with open(descriptors.anonymous_file("mpqueue-item"), "wb") as stdin:
@@ -89,6 +100,7 @@ class Command(Child):
                 self._process = subprocess.Popen(
                     argv,
                     stdin=stdin,
+                    stdout=self.stdout.writing if self.stdout else None,
                     stderr=self.pipe.writing,
                     env={**environ, RUN_ID_VARIABLE: reaper.run_id},
                     process_group=0,
@@ -99,19 +111,33 @@ class Command(Child):
                 )
         except BaseException:
             relay.close_pipe(self.pipe)
+            if self.stdout:
+                self.stdout.close()
             if self._stdin >= 0:
                 os.close(self._stdin)
             raise
         finally:
             os.close(self.pipe.writing)
+            if self.stdout:
+                os.close(self.stdout.writing)
         self.pid = self._process.pid
         """The process id, which is also the process group id."""
         reaper.toggle(self.pid)
 
     def has_exited(self) -> bool:
-        """Return whether the process has exited, leaving it unreaped so its pid is not reused."""
-        flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
-        return os.waitid(os.P_PID, self.pid, flags) is not None
+        """Return whether the process has exited, leaving it unreaped so its pid is not reused.
+
+        If stdout is collected, a successful command runs until its subprocesses have also closed
+        stdout, because its output is incomplete until then.
+        """
+        status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if status is None:
+            return False
+        if self.stdout is None or status.si_status or self.timed_out or self.canceled:
+            return True
+        self.stdout.read()
+        self.exited_at = min(self.exited_at, time.monotonic())
+        return self.stdout.closed
 
     def skipped_items(self) -> bool:
         """Return whether the finished command stopped reading before the last item of its batch.

@@ -33,6 +33,7 @@ from mpqueue.exceptions import CodecError
 
 BATCH_MAX = 1000
 BATCH_BYTES = 64 << 20
+_REPORT_AFTER_S = 5.0
 
 RETRY = (os.EX_TEMPFAIL,)
 REJECT = (os.EX_DATAERR, 100)
@@ -49,6 +50,9 @@ class RelayMonitor(ServiceMonitor):
 
     def report(self, text: str, details: str = "") -> None:
         self.relay.report(text)
+
+    def write_stderr(self, data: bytes) -> None:
+        self.relay.write(data)
 
 
 class Runner(Supervisor):
@@ -85,7 +89,14 @@ class Runner(Supervisor):
         return self._running.values()
 
     def poll_targets(self) -> Iterable[PollTarget]:
-        return self._relay.poll_targets()
+        yield from self._relay.poll_targets()
+        for command in self._running.values():
+            if command.stdout:
+                yield from command.stdout.poll_targets()
+
+    def next_deadline(self) -> float:
+        reports = [each.exited_at for each in self._running.values() if not each.reported]
+        return min(super().next_deadline(), min(reports, default=math.inf) + _REPORT_AFTER_S)
 
     def release_prefetched(self) -> None:
         while self._batches:
@@ -105,6 +116,8 @@ class Runner(Supervisor):
         self.cancel()
         for command in self._running.values():
             command.finish()
+            if command.stdout:
+                command.stdout.close()
             self.deliveries.release(command.items)
         self.release_prefetched()
 
@@ -148,7 +161,15 @@ class Runner(Supervisor):
         environ = {**self._environ, **variables}
         self.deliveries.begin(items)
         try:
-            command = Command(self._args.command, self._reaper, items, stdin, environ, self._relay)
+            command = Command(
+                self._args.command,
+                self._reaper,
+                items,
+                stdin,
+                environ,
+                self._relay,
+                self.gate.captures,
+            )
         except OSError as error:
             self._could_not_start(items, error)
             return
@@ -207,9 +228,21 @@ class Runner(Supervisor):
             code = command.finish()
             del self._running[command.pid]
             self._settle(command, code)
+        for command in self._running.values():
+            if not command.reported and time.monotonic() >= command.exited_at + _REPORT_AFTER_S:
+                command.reported = True
+                self._relay.report(
+                    f"{describe(command.items)}: waiting for a background process of the command "
+                    "to close stdout; redirect its output to avoid this wait"
+                )
 
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
+        outputs = command.stdout.finish() if command.stdout else []
+        if code == 0 and not (command.canceled or command.timed_out or command.skipped_items()):
+            self.deliveries.ack(items, outputs)
+            return
+        self.monitor.show_failed(outputs)
         if command.canceled:
             self.deliveries.release(items)
         elif command.timed_out:
@@ -217,7 +250,7 @@ class Runner(Supervisor):
         elif (number := self.shutdown.signal) and code in (-number, 128 + number):
             # A service manager sends its signal to every process, so the item is not at fault.
             self.deliveries.release(items)
-        elif code == 0 and command.skipped_items():
+        elif code == 0:
             self.deliveries.release(items)
             text = (
                 f"exec: {self._args.command[0]} exited with status 0 after reading only "
@@ -225,8 +258,6 @@ class Runner(Supervisor):
                 f"--batch; {_describe_kept(items)}"
             )
             self.stop(exit_codes.UsageError(text))
-        elif code == 0:
-            self.deliveries.ack(items)
         elif code in RETRY:
             self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:

@@ -1,0 +1,139 @@
+"""Collect the stdout of a child process, and divide it into the output of each job.
+
+The child writes to a pipe. With a regular file, a job that opened /dev/stdout would truncate its
+earlier output. A worker process runs many jobs, so it writes a random marker after each of them.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import tempfile
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+
+_MEMORY_MAX = 1 << 20
+_CHUNK = 1 << 16
+
+
+class JobOutput:
+    """The output of one job. A large output is kept in a temporary file."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._memory = bytearray()
+        # Use a plain descriptor and explicit offsets, because forked workers inherit the file.
+        self._file = -1
+        self._error: OSError | None = None
+
+    def append(self, data: bytes) -> None:
+        """Add `data`. If it cannot be saved, read() raises the error."""
+        self.size += len(data)
+        if self._error is not None:
+            return
+        self._memory += data
+        if self.size <= _MEMORY_MAX:
+            return
+        try:
+            if self._file < 0:
+                with tempfile.TemporaryFile(prefix="mpqueue-output") as file:
+                    self._file = os.dup(file.fileno())
+                weakref.finalize(self, os.close, self._file)
+            while self._memory:
+                offset = self.size - len(self._memory)
+                del self._memory[: os.pwrite(self._file, self._memory, offset)]
+        except OSError as error:
+            text = f"cannot buffer a job's output: {error.strerror}; free space or set TMPDIR"
+            self._error = OSError(error.errno, text)
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return up to `size` bytes from `offset`."""
+        if self._error is not None:
+            raise self._error
+        if self._file < 0:
+            return bytes(self._memory[offset : offset + size])
+        return os.pread(self._file, size, offset)
+
+
+class Capture:
+    """A pipe that serves as a child's stdout. The caller must close `writing`."""
+
+    def __init__(self, marker: bytes = b"") -> None:
+        self._reading, self.writing = os.pipe()
+        os.set_blocking(self._reading, False)
+        self._marker = marker
+        self._ended: deque[JobOutput | None] = deque()
+        self._current: JobOutput | None = None
+        self._tail = b""  # The last bytes that were read, if they may be the start of a marker.
+        self.used = False
+        """Whether the child has written anything but markers."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the pipe has been read to its end, or close() was called."""
+        return self._reading < 0
+
+    def poll_targets(self) -> Iterator[tuple[int, int, Callable[[], object]]]:
+        """Yield the descriptor that the event loop must watch, with its event and callback."""
+        if not self.closed:
+            yield self._reading, select.POLLIN, self.read
+
+    def read(self) -> None:
+        """Read everything that is in the pipe, and close the pipe at end of file."""
+        if self.closed:
+            return
+        # Stop after one full pipe, so that a child that never stops writing cannot block the loop.
+        remaining = fcntl.fcntl(self._reading, fcntl.F_GETPIPE_SZ)
+        while remaining >= 0:
+            try:
+                chunk = os.read(self._reading, _CHUNK)
+            except BlockingIOError:
+                return
+            if not chunk:
+                self.close()
+                return
+            remaining -= len(chunk)
+            self._split(chunk)
+
+    def _split(self, chunk: bytes) -> None:
+        if self._marker:
+            *parts, chunk = (self._tail + chunk).split(self._marker)
+            for part in parts:
+                if part:
+                    self._append(part)
+                self._ended.append(self._current)
+                self._current = None
+            keep = len(self._marker) - 1
+            chunk, self._tail = chunk[:-keep], chunk[-keep:]
+        if chunk:
+            self._append(chunk)
+
+    def _append(self, data: bytes) -> None:
+        self.used = True
+        self._current = self._current or JobOutput()
+        self._current.append(data)
+
+    def take(self, jobs: int) -> list[JobOutput]:
+        """Return the nonempty outputs of the next `jobs` jobs, whose markers have been written."""
+        if len(self._ended) < jobs:
+            self.read()
+        taken = [self._ended.popleft() for _ in range(min(jobs, len(self._ended)))]
+        return list(filter(None, taken))
+
+    def finish(self) -> list[JobOutput]:
+        """Close the pipe, and return all output that has not been taken."""
+        self.read()
+        self.close()
+        if self._tail:
+            self._append(self._tail)
+        rest = list(filter(None, [*self._ended, self._current]))
+        self._ended, self._current, self._tail = deque(), None, b""
+        return rest
+
+    def close(self) -> None:
+        """Close the read end of the pipe. This is idempotent."""
+        if not self.closed:
+            os.close(self._reading)
+            self._reading = -1

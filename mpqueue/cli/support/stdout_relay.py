@@ -1,0 +1,166 @@
+"""Write the output of successful jobs to the pipe on stdout, one job at a time, without blocking.
+
+`put` and `import` announce their format before they read, and remove an item from the pipe only
+after they have stored it. For these readers, the output of each job is made to end with a complete
+item, and the job is acked when its last byte has left the pipe. For any other reader, the job is
+acked when its output has been written.
+
+A reader that removes input without an announcement is an ordinary program. Only the output of the
+first job is written until the kind of reader is known.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import select
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from mpqueue._core.consumer import Item
+from mpqueue._pool.capture import JobOutput
+from mpqueue._pool.deliveries import Items
+from mpqueue._pool.monitor import AckGate
+from mpqueue.cli.support import pipe_format, stdout_pipe
+from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.watchdog import watchdog
+
+PATIENCE_S = 5.0  # After a signal, a reader that makes no progress for this long is given up.
+_REPORT_AFTER_S = 10.0
+_PENDING_BYTES = 1 << 20
+_PENDING_OUTPUTS = 1000
+_ORDINARY = "ordinary"
+
+
+class StdoutRelay(AckGate):
+    """Forwards the output of jobs, and holds their items until it has been delivered."""
+
+    captures = True
+
+    def __init__(self, reader: stdout_pipe.Reader, report: Callable[[str], None]) -> None:
+        self._reader = reader
+        self._report = report
+        self._form: str | None = None  # The reader's format, _ORDINARY, or None if unknown.
+        # The items of several jobs are attached to the last of their outputs.
+        self._pending: deque[tuple[JobOutput, Items]] = deque()
+        self._pending_bytes = 0
+        self._offset = 0  # The number of bytes of the first pending output that were written.
+        self._written = 0
+        self._sent: deque[tuple[int, Items]] = deque()  # Items, after the value of `_written`.
+        self._blocked = False
+        self._error: Exception | None = None
+        self._report_at = self._stop_by = math.inf
+        reader.announce(pipe_format.JOBS)
+
+    @property
+    def holding(self) -> bool:
+        return bool(self._pending or self._sent)
+
+    @property
+    def full(self) -> bool:
+        return self._pending_bytes > _PENDING_BYTES or len(self._pending) > _PENDING_OUTPUTS
+
+    def poll_targets(self) -> Iterator[tuple[int, int, Callable[[], object]]]:
+        if self._blocked:
+            yield self._reader.descriptor, select.POLLOUT, self._pump
+
+    def hold(self, items: Items, outputs: Sequence[JobOutput]) -> None:
+        for output in outputs:
+            self._pending.append((output, items if output is outputs[-1] else ()))
+            self._pending_bytes += output.size
+        self._pump()
+
+    def take(self, signalled: bool) -> Items:
+        self._pump()
+        gone = stdout_pipe.reader_gone()
+        delivered = self._written - (0 if self._form == _ORDINARY else self._reader.unread())
+        items: list[Item[Any]] = []
+        # The watchdog replaces a stalled stdout with another pipe, which has no unread bytes.
+        while self._sent and self._sent[0][0] <= delivered and not watchdog.stdout_stalled:
+            items += self._sent.popleft()[1]
+            self._stop_by = math.inf
+        if items or not self.holding:
+            return items
+        now = time.monotonic()
+        if signalled:
+            self._stop_by = min(self._stop_by, now + PATIENCE_S)
+        if gone or now >= self._stop_by:
+            self._fail(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
+        if self._error is not None and (gone or not self._sent or now >= self._stop_by):
+            raise self._error
+        if self._form is None and now >= self._report_at:
+            self._report_at = math.inf
+            self._report("waiting for stdout to be read, because only then are items acked")
+        return ()
+
+    def abandon(self) -> Items:
+        held = [item for _, items in (*self._sent, *self._pending) for item in items]
+        self._sent.clear()
+        self._pending.clear()
+        self._pending_bytes, self._blocked = 0, False
+        return held
+
+    def _fail(self, error: Exception) -> None:
+        # Write nothing more, because it could be joined to an output that was written in part.
+        self._error = self._error or error
+
+    def _pump(self) -> None:
+        """Write as much as the pipe accepts."""
+        self._blocked = False
+        try:
+            while self._pending and self._error is None and self._send(self._pending[0][0]):
+                output, items = self._pending.popleft()
+                self._pending_bytes -= output.size
+                self._offset = 0
+                self._sent.append((self._written, items))
+        except (OSError, UsageError) as error:
+            self._fail(error)
+
+    def _send(self, output: JobOutput) -> bool:
+        """Continue to write `output`, and return whether that is complete."""
+        if self._form is None:
+            self._identify(output)
+        if self._form in ("u32", "full") and self._offset in (0, self._written):
+            _check_frames(output)
+        while self._offset < output.size:
+            if not self._write(data := output.read(self._offset, select.PIPE_BUF)):
+                return False
+            self._offset += len(data)
+        if self._form is None:
+            return False
+        ending = pipe_format.ENDINGS.get(self._form)
+        return ending is None or output.read(output.size - 1, 1) == ending or self._write(ending)
+
+    def _identify(self, first: JobOutput) -> None:
+        if not self._written:
+            self._reader.make_room(first.size)
+            self._report_at = time.monotonic() + _REPORT_AFTER_S
+        # The order matters. A reader announces itself before it reads, and its announcement
+        # disappears when it exits.
+        has_read = self._reader.unread() < self._written
+        self._form = pipe_format.reader_format(self._reader.descriptor)
+        if self._form is None and has_read and not stdout_pipe.reader_gone():
+            self._form = _ORDINARY
+
+    def _write(self, data: bytes) -> bool:
+        # A writable pipe accepts PIPE_BUF bytes without blocking.
+        self._blocked = not select.select([], [self._reader.descriptor], [], 0)[1]
+        if not self._blocked:
+            self._written += os.write(self._reader.descriptor, data)
+            self._stop_by = math.inf
+        return not self._blocked
+
+
+def _check_frames(output: JobOutput) -> None:
+    offset = 0
+    while offset < output.size:
+        offset += 4 + int.from_bytes(output.read(offset, 4), "little")
+    if offset != output.size:
+        raise UsageError(
+            f"the output of a job ({output.size} bytes) ends inside a frame, but the reader of "
+            "stdout expects frames; write complete frames, or change the reader's format. The "
+            "items stay in the queue"
+        )
