@@ -31,8 +31,7 @@ from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.database import Postgres
-from mpqueue.exceptions import WeakDurability
+from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
