@@ -9,6 +9,8 @@ I1  The library's handles in a stale session are never used, because the applica
 I2  Each session writes a random ID into the lock file. A store reopens its database only if its
     own ID is still there, so it cannot overwrite data that another store object has written in
     the meantime.
+I3  The lock is released only after the library's handles are closed. A handle that was closed later
+    could overwrite or delete files that the next owner has written.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import fcntl
 import gc
 import os
 import signal
+import sys
 import threading
 import time
 import weakref
@@ -50,6 +53,17 @@ class _Session:
     def stale(self) -> bool:
         """Whether this process is a forked child, or other code has closed the descriptors."""
         return self.pid != os.getpid() or self.lock.lost
+
+    def close(self) -> None:
+        """Close the handles and then the lock, unless the session is stale or already closed."""
+        if not (self.stale or self.lock.closed):
+            with contextlib.closing(self.lock):
+                while self.handles:
+                    self.handles.pop().close()
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing():  # At exit, a daemon thread may still be using the handles.
+            self.close()
 
 
 class Database:
@@ -172,10 +186,7 @@ class Database:
     def close(self) -> None:
         """Close the database and release its lock. This method is idempotent."""
         session, self._closed = self._session, True
-        if not (session.stale or session.lock.closed):
-            with contextlib.closing(session.lock):
-                while session.handles:
-                    session.handles.pop().close()
+        session.close()
         _release(self._lock_path, session)
 
 
@@ -183,7 +194,7 @@ def _release(lock_path: str, session: _Session) -> None:
     """Give up a session without closing its database handles.
 
     The handles of a stale session are leaked, because closing them could close descriptors that the
-    application has reused. Those of a valid session are left to the garbage collector.
+    application has reused. A valid session closes its handles when it is garbage-collected.
     """
     if session.stale:
         _leak(session.handles)
