@@ -57,6 +57,7 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
+PAUSE_SPACING = 20  # Pauses that time out take at most about 1/20 of the time.
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 NOT_ITS_OWN = (
@@ -193,6 +194,8 @@ class Tasks(FastTasks):
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
+        # The value of `delivered` and the time at the end of the last pause that timed out.
+        self._failed_pause = 0, 0.0
         # While unacked items block a caller, the value of `delivered + finished` and the time since
         # which it has not changed. Otherwise None.
         self._stall: tuple[int, float] | None = None
@@ -561,8 +564,8 @@ class Tasks(FastTasks):
         """Briefly withhold new items so that workers finish and deferred acks can be applied.
 
         Deferred acks are applied only when no item is in progress, which never happens in a busy
-        pool. Each pause that times out doubles the thresholds for the next one, so one slow item
-        costs little throughput.
+        pool. A pause that times out doubles the thresholds for the next one, and there is no
+        further pause while the slow job that outlasted it may still be running.
         """
         with self._lock:
             now, scale = time.monotonic(), self._pause_scale
@@ -570,6 +573,8 @@ class Tasks(FastTasks):
                 age = min(PAUSE_AFTER_SECONDS, self._lease / 4) * scale
                 overdue = self.deferred and now - self._deferred_at >= age
                 if not overdue and self.deferred < PAUSE_AFTER_ITEMS * scale:
+                    return
+                if scale > 1 and self._slow_job_may_remain(now):
                     return
                 self._pause_until = now
                 if self._handed_off or self._others_working():
@@ -583,8 +588,21 @@ class Tasks(FastTasks):
                 return
             self._pause_until = 0.0
             self._pause_scale *= 2
+            self._failed_pause = self.delivered, until
         if scale >= 4:
             self._warn("some get() calls have no matching task_done() call")
+
+    def _slow_job_may_remain(self, now: float) -> bool:
+        """Return whether the job that outlasted the previous pause may still be running.
+
+        If items are passed to other threads, that cannot be observed, so assume it for a while.
+        """
+        delivered, ended = self._failed_pause
+        if self._handed_off:
+            return now - ended < PAUSE_SPACING * min(
+                PAUSE_SECONDS * self._pause_scale, PAUSE_MAX_SECONDS
+            )
+        return self._others_working(since=delivered)
 
     def _wait(self, queue: StdlibMixin[Any], deadline: float) -> Any:
         """Wait for an item and return it. Raise Empty at `deadline`.

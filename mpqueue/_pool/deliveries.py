@@ -35,6 +35,7 @@ Items = Sequence[Item[Any]]
 # The delay of a retry that does not count as an attempt, used if the backoff has no positive delay.
 # It is also the delay before another try to dead-letter an item for which there was no space.
 _POSTPONE_S = 1.0
+_IDLE_REJECTS_MAX = 5
 
 
 def describe(items: Items) -> str:
@@ -70,6 +71,7 @@ class Deliveries:
         self._options = consumer.queue.options
         # The dead-letter reason of each rejected item for which there was no space, by item ID.
         self._rejected: dict[str, str] = {}
+        self._idle_rejects = 0  # Failures to dead-letter in a row while no other job could run.
         self._dead_before = consumer.queue.stats().dead_items
 
     def close(self) -> None:
@@ -246,7 +248,7 @@ class Deliveries:
         """Release an item that could not be dead-lettered for lack of space, to try again later.
 
         Settling the other items can free space. With `until_empty`, raise `error` instead if
-        dead-lettering this item has failed before and the queue contains only such items.
+        dead-lettering this item has failed before and no other job can run.
         """
         if item.id not in self._rejected:
             self._rejected[item.id] = reason
@@ -254,9 +256,14 @@ class Deliveries:
             self._monitor.report(
                 f"{describe([item])}: {summary}; cannot dead-letter it yet: {error}", details
             )
-        elif self._policy.until_empty and len(self.consumer.queue) <= len(self._rejected):
-            self.release([item])
-            raise error
+        elif self._policy.until_empty:
+            stats, rejected = self.consumer.queue.stats(), len(self._rejected)
+            # Delayed items may be retries that are due soon, or may await dead-lettering too.
+            idle = stats.ready_items + stats.reserved_items <= rejected
+            self._idle_rejects = self._idle_rejects + 1 if idle else 0
+            if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:
+                self.release([item])
+                raise error
         item._unreserve(_POSTPONE_S)
 
     def _delays(self, item: Item[Any]) -> tuple[float, ...]:

@@ -244,3 +244,15 @@ def test_exec_uses_the_space_that_it_freed_for_a_dead_letter(path: Path) -> None
     assert "6 done, 1 failed attempt, 1 dead letter" in done.stderr
     with mpqueue.Queue(path) as q:
         assert (len(q), len(q.dead)) == (0, 1)
+
+
+@pytest.mark.exhaustive
+def test_until_empty_fails_if_no_remaining_item_can_be_dead_lettered(path: Path) -> None:
+    with mpqueue.Queue(path, max_attempts=1) as q:
+        q.put_many([b"1", b"65", b"0"])  # One item runs out of attempts, and one is rejected.
+    limit(path, size=0)
+    command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--"]
+    done = subprocess.run([*command, "sh", "-c", "exit $(cat)"], capture_output=True, timeout=60)
+    assert done.returncode == 74
+    with mpqueue.Queue(path) as q:
+        assert len(q) == 2

@@ -184,6 +184,22 @@ def test_get_pauses_so_that_a_busy_pool_acks(opener: Open, monkeypatch: pytest.M
         assert len(q) == 1
 
 
+def test_one_slow_job_pauses_get_only_once(opener: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_tasks, "PAUSE_AFTER_ITEMS", 2)
+    monkeypatch.setattr(_tasks, "PAUSE_SECONDS", 0.001)
+    with opener() as q, ThreadPoolExecutor(1) as slow:
+        q.put_many(jobs(30))
+        slow.submit(q.get).result()
+        for number in range(29):
+            if number == 3:  # From now on, a pause would make the test time out.
+                monkeypatch.setattr(_tasks, "PAUSE_SECONDS", 3600)
+                monkeypatch.setattr(_tasks, "PAUSE_MAX_SECONDS", 3600)
+            q.get()
+            q.task_done()
+        slow.submit(q.task_done).result()
+        assert len(q) == 0
+
+
 @pytest.mark.parametrize("only_one_missing", [False, True])
 def test_missing_task_done_warns_and_then_raises(
     opener: Any, only_one_missing: bool, monkeypatch: pytest.MonkeyPatch
