@@ -108,8 +108,8 @@ class Parser(argparse.ArgumentParser):
         return parsed, rest
 
     def error(self, message: str) -> NoReturn:
-        """Exit with a usage error. All text after "://" is hidden, as a URL can have a password."""
-        super().error(re.sub(r"://.+", "://...", message, flags=re.DOTALL))
+        """Exit with a usage error. A URL and all text after it are hidden, to protect secrets."""
+        super().error(re.sub(r"(?s)(://?|:(?=\S*@)|\bexec:|password=).+", r"\1...", message))
 
     def format_help(self) -> str:
         """Return the text for --help."""

@@ -14,7 +14,7 @@ the queue. A batch may therefore be repeated. A repeated record has the same `id
 from __future__ import annotations
 
 import os
-import shlex
+import re
 import signal
 import subprocess
 from collections.abc import Sequence
@@ -39,7 +39,10 @@ class Command:
         self._command = url.partition(":")[2]
         if not self._command.strip():
             raise ValueError("the exec: URL has no command; use exec:COMMAND ARG ...")
-        self.name = f"exec {_program(self._command)}"
+        # Show only a plain program name, because the rest of the command may contain secrets.
+        program = self._command.split()[0]
+        self.name = "exec " + (program if re.fullmatch(r"[\w./+-]+", program) else "sh")
+        self.address = url
         self._timeout_s = options.timeout_s
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
@@ -103,22 +106,6 @@ class Command:
                 process.wait()
             reaper.toggle(process.pid)
         return process.returncode
-
-
-def _program(command: str) -> str:
-    """Return the program name without the variable assignments, which may contain secrets.
-
-    Return "sh" if the name cannot be safely separated from the assignments.
-    """
-    first = command.split()[0]
-    if "=" not in first:
-        return first
-    if "$" in command or "`" in command:  # shlex would split a substitution into words.
-        return "sh"
-    try:
-        return next((word for word in shlex.split(command) if "=" not in word), "sh")
-    except ValueError:
-        return "sh"
 
 
 make = Command

@@ -18,34 +18,45 @@ from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.reader.segment import refuse_queue_file
 
+_NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
+
 
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        parts = urlsplit(url)
+        try:
+            parts = urlsplit(url)
+        except ValueError:  # The message would quote the host and any password.
+            raise ValueError(_NOT_LOCAL) from None
         self._path = unquote(parts.path)
         if parts.netloc or not self._path or "\0" in self._path:
-            raise ValueError(f"{url!r} does not name a local file; use file:/PATH")
+            raise ValueError(_NOT_LOCAL)
         if "#" in url:
-            raise ValueError(f"{url!r} contains '#', which would end the path; write it as %23")
+            raise ValueError("the URL contains '#', which would end the path; write it as %23")
         given = dict(parse_qsl(parts.query, keep_blank_values=True))
         if given.keys() - {"max_bytes", "backups"} or not all(map(str.isdecimal, given.values())):
-            raise ValueError(f"{url!r}: the only options are the integers max_bytes and backups")
+            raise ValueError("the URL's only options are the integers max_bytes and backups")
         self._max_bytes = int(given["max_bytes"]) if "max_bytes" in given else None
         self._backups = int(given["backups"]) if "backups" in given else None
         if 0 in (self._max_bytes, self._backups):
-            raise ValueError(f"{url!r}: max_bytes and backups must be at least 1, or be omitted")
+            raise ValueError("max_bytes and backups must be at least 1, or be omitted")
         if self._backups and not self._max_bytes:
-            raise ValueError(f"{url!r}: backups requires max_bytes, which enables rotation")
+            raise ValueError("backups requires max_bytes, which enables rotation")
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
+        self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
+        if self._backups and not self._allow_weak:
+            raise SinkRefused(
+                f"backups={self._backups} deletes the oldest file even if it has not been read; "
+                "remove the option, or pass --allow-weak"
+            )
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
         self._decrypted_from = source.decrypted_from

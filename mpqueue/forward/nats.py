@@ -20,6 +20,10 @@ such removals from data loss:
   message with a hash of the stream's creation time. If the stream has not reached that number, has
   a different message there, or has a different creation time, it was rolled back or recreated.
 
+A receipt cannot reveal a rollback after which other publishers refilled the stream and consumers
+drained it, because nothing in the stream then differs. A stream whose consumers remove messages is
+therefore accepted only if it receives nothing but this queue's subject.
+
 The server also acknowledges messages that the stream's settings make it discard, and the settings
 can change at any time. They are therefore checked both before messages are sent and before they are
 reported as stored. The server remembers the id of a discarded message, so a message that it drops
@@ -83,7 +87,7 @@ class NatsSubject:
         listed = [parts for each in urls for parts in servers(each)]
         self.name = ",".join(map(redacted, urls))
         if not all(parts.hostname for parts in listed):
-            raise ValueError(f"{self.name!r} has no host; use nats://HOST")
+            raise ValueError("the URL has no host; use nats://HOST")
         self.receipt = 0
         self._servers = [
             parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
@@ -231,6 +235,14 @@ class NatsSubject:
             raise SinkUnavailable(
                 f"the stream {self._stream} has interest retention but no consumers of "
                 f"{self._subject}, so it would discard messages; add a consumer, or pass "
+                "--allow-weak"
+            )
+        shared = config.subjects != [self._subject] or config.sources
+        if self._readers_remove and shared and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the stream {self._stream} removes consumed messages and accepts other "
+                "publishers, so messages lost in a rollback would appear to be consumed; use "
+                f"limits retention or a stream with only the subject {self._subject}, or pass "
                 "--allow-weak"
             )
         if config.storage == api.StorageType.MEMORY and not self._options.allow_weak:

@@ -8,6 +8,15 @@ Both are updated in one transaction. Readers can delete records without affectin
 The offset is updated only if it has the expected value. If an abandoned connection commits late,
 the next write fails and the forwarder reads the offset again.
 
+Triggers and table settings can change at any time, so every transaction checks them. COPY into a
+plain table (logged, unpartitioned and without triggers) inserts every row or fails. For such a
+table, the transaction locks it and checks that it is still plain. For any other table, the last
+statement fails unless the table is logged and has every row of the batch, which is slower.
+
+A crash empties an unlogged mpq_message but keeps the offsets, which looks as if readers had deleted
+the rows. A forwarder that finds the table unlogged therefore negates `next_seq` for all queues. A
+negated offset is trusted again only if the table is logged and still has a row from that queue.
+
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
 """
@@ -48,10 +57,17 @@ _TABLES = {
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
-_COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY)".encode()
+_COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
+_PLAIN = (
+    b"NOT EXISTS (SELECT FROM pg_class "
+    b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
+    b"AND (relhastriggers OR relkind <> 'r' OR relpersistence <> 'p'))"
+)
 _MOVE = (
+    # At this isolation level, the checks see every change that was made before the lock was taken.
+    b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
     b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
-    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b; NOTIFY %b, %b; "
+    b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b AND %b; NOTIFY %b, %b; "
 )
 _CLAIM = (
     "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, %s) "
@@ -59,15 +75,19 @@ _CLAIM = (
     "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
 _UNLOGGED = (
-    "SELECT oid::regclass FROM pg_class WHERE relpersistence <> 'p' "
-    "AND (oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
-    "OR oid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
+    "SELECT oid::regclass, oid <> 'mpq_source'::regclass FROM pg_class WHERE relpersistence <> 'p' "
+    "AND oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
+    "|| ARRAY['mpq_message'::regclass::oid, 'mpq_source'::regclass::oid])"
 )
-_TRIGGERS = (  # The bits of tgtype select BEFORE INSERT ... FOR EACH ROW.
-    "SELECT 1 FROM pg_trigger WHERE tgtype & 7 = 7 AND (tgrelid = 'mpq_message'::regclass "
-    "OR tgrelid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
-)
-_MOVED = "another session has changed this queue's row in mpq_source"
+_FOUND_UNLOGGED, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
+_VERIFY = (
+    f"DO $$ BEGIN IF EXISTS ({_UNLOGGED}) THEN "
+    f"RAISE 'a table is unlogged' USING ERRCODE = '{_FOUND_UNLOGGED}'; END IF; "
+    "IF (SELECT count(*) FROM mpq_message WHERE queue = '%b' "
+    "AND epoch = %d AND seq BETWEEN %d AND %d) < %d THEN "
+    f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
+).encode()
+_MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -101,8 +121,12 @@ class PostgresTables:
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
-        place = {key: given.get(key) for key in ("user", "host", "port", "dbname", "options")}
-        self.name = "postgresql " + " ".join(f"{k}={v}" for k, v in place.items() if v is not None)
+        place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
+        self.name = " ".join(["postgresql", *place])
+        # The user and the options can select a schema, but they can also contain secrets.
+        keys = ("user", "host", "port", "dbname", "options")
+        self.address = "postgresql " + " ".join(f"{k}={given[k]}" for k in keys if k in given)
+        self._server_options = str(given.get("options", ""))
         self.prefetch: Callable[[], None] = lambda: None
         self._url = url
         # An attribute such as "any" would let libpq choose the same standby on every connection.
@@ -116,14 +140,14 @@ class PostgresTables:
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
-        self._has_triggers = False
+        self._plain = False  # Whether _PLAIN was true at the last check.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
         self._source_name = source.name
-        with self._errors():
+        with self._errors(hidden=self._server_options):
             self._session = psycopg.connect(
                 self._url,
                 autocommit=True,
@@ -143,25 +167,53 @@ class PostgresTables:
                 )
             for table, columns in _TABLES.items():
                 if self._options.create:
-                    # _check_tables() decides whether an existing unlogged table is acceptable.
+                    # last_offset() decides whether an existing unlogged table is acceptable.
                     with suppress(WeakDurability):
                         database.create(table, f"CREATE TABLE IF NOT EXISTS {table} ({columns})")
             self._queue = self._claim(source)
-            self._check_tables()
+            self._check_access()
 
-    def _check_tables(self) -> None:
-        """Raise if mpq_message cannot be written, or if a table is unlogged without `allow_weak`.
-
-        Also record whether mpq_message has a trigger that could discard rows.
-        """
+    def _check_access(self) -> None:
+        """Raise unless this user can write to mpq_message and count the written rows."""
         execute = self._session.execute
         execute(f"EXPLAIN INSERT INTO {_COLUMNS} VALUES (NULL, NULL, NULL, NULL, NULL, NULL)")
-        if (unlogged := execute(_UNLOGGED).fetchone()) and not self._options.allow_weak:
+        if execute("SELECT 1 WHERE row_security_active('mpq_message')").rowcount:
             raise SinkRefused(
-                f"the table {unlogged[0]} is unlogged, so a crash would empty it; run ALTER TABLE "
-                f"{unlogged[0]} SET LOGGED, or pass --allow-weak"
+                "row-level security applies to this user on mpq_message, so PostgreSQL rejects "
+                "COPY; connect as the table's owner or as a role with BYPASSRLS"
             )
-        self._has_triggers = bool(execute(_TRIGGERS).rowcount)
+        if not self._options.allow_weak:
+            try:
+                execute("SELECT queue, epoch, seq FROM mpq_message LIMIT 0")
+            except errors.InsufficientPrivilege:
+                raise SinkRefused(
+                    "this user cannot count the rows that it writes; GRANT SELECT (queue, epoch, "
+                    "seq) ON mpq_message to the user, or pass --allow-weak"
+                ) from None
+
+    def _check_logged(self) -> None:
+        """Raise if a table is unlogged, after negating the offsets that a crash would falsify."""
+        if self._options.allow_weak or not (found := self._session.execute(_UNLOGGED).fetchall()):
+            return
+        if any(has_records for _, has_records in found):
+            self._session.execute("UPDATE mpq_source SET next_seq = -next_seq WHERE next_seq > 0")
+        raise SinkRefused(
+            f"the table {found[0][0]} is unlogged, so a crash would empty it; run ALTER TABLE "
+            f"{found[0][0]} SET LOGGED, or pass --allow-weak"
+        )
+
+    def _restore_offset(self) -> None:
+        """Restore this queue's negated offset, or raise if a crash may have removed its rows."""
+        execute, key = self._session.execute, [self._queue]
+        # ONLY excludes partitions, because a row in one does not show that the others are intact.
+        survivor = "SELECT 1 FROM ONLY mpq_message WHERE queue = %s LIMIT 1"
+        if not self._options.allow_weak and not execute(survivor, key).rowcount:
+            raise SinkRefused(
+                "mpq_message was unlogged, so a crash may have removed this queue's rows; to "
+                "resend the acked items or count them as lost, run DELETE FROM mpq_source WHERE "
+                f"queue = '{self._queue}'. If the server did not crash, pass --allow-weak once"
+            )
+        execute("UPDATE mpq_source SET next_seq = abs(next_seq) WHERE queue = %s", key)
 
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""
@@ -180,9 +232,14 @@ class PostgresTables:
         """Implement `Sink.last_offset`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watchdog.limit():
+            self._check_logged()
+            self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
-        epoch, next_seq = self._offset = row or (0, 0)
-        return (epoch, next_seq - 1) if epoch else None
+            epoch, next_seq = row or (0, 0)
+            if next_seq < 0:
+                self._restore_offset()
+        self._offset = epoch, abs(next_seq)
+        return (epoch, abs(next_seq) - 1) if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -190,16 +247,15 @@ class PostgresTables:
             batch = list(takewhile(lambda record: len(record.body) <= _BODY_MAX, batch))
             if not batch:
                 raise RecordRefused(f"the body exceeds the PostgreSQL limit of {_BODY_MAX} bytes")
+        epoch = batch[0].offset[0]
+        if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
+            batch = [record for record in batch if record.offset[0] == epoch]
         stored: set[Offset] | None = None
         with self._errors():
             while True:
-                epoch, seq = batch[-1].offset
-                new = (
-                    [record for record in batch if record.offset not in stored] if stored else batch
-                )
                 try:
                     with self._watchdog.limit():
-                        self._copy((epoch, seq + 1), new)
+                        self._copy(batch, stored or set())
                     return len(batch)
                 except psycopg.Error as error:
                     if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
@@ -212,7 +268,7 @@ class PostgresTables:
                         with self._watchdog.limit():
                             # Repeat the write with no rows. If that fails too, the row was not the
                             # cause, and the error propagates.
-                            self._copy(self._offset, [])
+                            self._copy([], set())
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
@@ -222,30 +278,44 @@ class PostgresTables:
             self._session.close()
             self._session = None
 
-    def _copy(self, offset: Offset, batch: Sequence[Record]) -> None:
-        # An explicit transaction costs two extra round trips. Use one only if a trigger could
-        # discard rows, in which case the batch must be rolled back.
-        guarded = self._has_triggers and not self._options.allow_weak
-        with self._session.transaction() if guarded else contextlib.nullcontext():
-            absent = len(batch) - self._send(offset, batch)
-            if absent and guarded:
+    def _copy(self, batch: Sequence[Record], stored: set[Offset]) -> None:
+        """Commit the batch and its offset. The records in `stored` already have a row."""
+        new = [record for record in batch if record.offset not in stored] if stored else batch
+        offset, verify = self._offset, b""
+        if batch:
+            first, last = batch[0].offset, batch[-1].offset
+            offset = last[0], last[1] + 1
+            if not self._plain and not self._options.allow_weak:
+                rows = len(new) + sum(first <= each <= last for each in stored)
+                verify = _VERIFY % (self._queue.hex.encode(), *first, last[1], rows)
+        try:
+            absent = len(new) - self._send(offset, new, verify)
+        except psycopg.Error as error:
+            if error.sqlstate == _FOUND_UNLOGGED or _MOVED in str(error):
+                self._check_logged()
+            if error.sqlstate == _FOUND_DISCARDED:
                 raise SinkRefused(
-                    f"a trigger discards rows of mpq_message ({absent} in this batch); make the "
-                    "trigger RAISE, or pass --allow-weak if it stores the rows elsewhere"
-                )
+                    "a trigger discards rows of mpq_message; make the trigger RAISE, or pass "
+                    "--allow-weak if it stores the rows elsewhere"
+                ) from None
+            raise
         self._offset = offset
-        if absent and not self._warned:
-            self._warned = self._has_triggers = True
+        if absent and self._options.allow_weak and not self._warned:
+            self._warned = True
             self._options.on_warning(
                 f"{self.name}: a trigger keeps rows out of mpq_message ({absent} so far), but they "
                 "count as sent; make the trigger RAISE unless it stores them elsewhere"
             )
 
-    def _send(self, offset: Offset, batch: Sequence[Record]) -> int:
-        """Move the sink offset, copy the records, and return the number of rows inserted."""
+    def _send(self, offset: Offset, batch: Sequence[Record], verify: bytes) -> int:
+        """Move the sink offset, copy the records, and return the number of rows inserted.
+
+        The statement `verify` runs last, and rolls everything back if it fails.
+        """
         key, name = self._queue.hex.encode(), self._quoted
-        move = _MOVE % (*offset, *self._offset, key, name, CHANNEL.encode(), name)
-        copy = Copy(self._session.pgconn, move + _COPY)
+        condition = _PLAIN if self._plain else b"true"
+        move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
+        copy = Copy(self._session.pgconn, move + _COPY + verify)
         first = _BEGIN + self._rows(batch[:_CHUNK])
         if copy.wait_ready() != 1:
             copy.end(_MOVED.encode())
@@ -298,8 +368,8 @@ class PostgresTables:
         return set(found)
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        """Translate PostgreSQL errors into sink errors."""
+    def _errors(self, hidden: str = "") -> Iterator[None]:
+        """Translate PostgreSQL errors into sink errors, without the option values in `hidden`."""
         try:
             yield
         except errors.UndefinedTable as error:
@@ -308,6 +378,8 @@ class PostgresTables:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
             text = _line(error)
+            for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
+                text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
             if any(words in text for words in _REFUSALS):
                 raise SinkRefused(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):
@@ -319,13 +391,12 @@ class PostgresTables:
 
 
 def _parse(url: str) -> dict[str, Any]:
-    """Return the URL's parameters, or raise a ValueError that does not reveal the password."""
+    """Return the URL's parameters, or raise a ValueError that quotes no part of the URL."""
     check(url)
     try:
         given = conninfo_to_dict(url)
     except psycopg.ProgrammingError as error:
-        secret = "@" in url or "password" in url
-        raise ValueError(re.sub('".*"', "...", _line(error)) if secret else _line(error)) from None
+        raise ValueError(_without_quotes(_line(error))) from None
     if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
         raise ValueError("in the password of a URL, write @ as %40")
     for key, value in given.items():
@@ -338,8 +409,13 @@ def _parse(url: str) -> dict[str, Any]:
     message = trial.error_message.decode(errors="replace").strip()
     trial.finish()
     if message and _NOWHERE not in message:
-        raise ValueError(message)
+        raise ValueError(_without_quotes(message))
     return given
+
+
+def _without_quotes(message: str) -> str:
+    """Return a message of libpq without the parts of the URL that it quotes."""
+    return re.sub('".*"', "...", message, flags=re.DOTALL)
 
 
 def _line(error: Exception) -> str:

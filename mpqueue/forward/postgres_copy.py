@@ -1,4 +1,4 @@
-"""Send several statements and a final COPY to PostgreSQL as one request and one transaction.
+"""Send several statements, including one COPY, to PostgreSQL as one request and one transaction.
 
 psycopg requires COPY to be a separate request, so the transaction would take four round trips.
 Using libpq directly takes two, and the caller can work during both. The caller must enforce a
@@ -23,18 +23,15 @@ class Copy:
     """
 
     def __init__(self, connection: PGconn, statements: bytes) -> None:
-        """Send statements that end with COPY FROM STDIN.
-
-        They form their own transaction, unless the caller has opened one. In that case, the caller
-        must also commit it or roll it back.
-        """
+        """Send statements that include one COPY FROM STDIN. They form one transaction."""
         self._connection = connection
         connection.send_query(statements)
         self._flush()
 
     def wait_ready(self) -> int | None:
-        """Wait until the server is ready for data, and return the first statement's row count."""
-        return self._results()[0].command_tuples
+        """Wait until the server is ready for data, and return the number of rows updated."""
+        counts = (result.command_tuples for result in self._results())
+        return next((count for count in counts if count is not None), None)
 
     def write(self, data: bytes) -> None:
         """Send a chunk of data immediately."""
@@ -49,11 +46,8 @@ class Copy:
         self._flush()
 
     def wait_committed(self) -> int:
-        """Wait for the request to finish, and return the number of rows that COPY inserted.
-
-        The rows are committed on return, unless the caller has a transaction open.
-        """
-        return self._results()[-1].command_tuples or 0
+        """Wait for the commit, and return the number of rows that COPY inserted."""
+        return self._results()[0].command_tuples or 0
 
     def _results(self) -> list[PGresult]:
         found: list[PGresult] = []

@@ -167,7 +167,8 @@ class Reconciler:
         """
         before, base, confirmed = self._file.state, self._file.base, self.ledger.confirmed
         name = self._name or before.name or name_of(self._queue.path)
-        address = f"{_native.xxh64(self._sink.name.encode()):016x}"
+        destination = getattr(self._sink, "address", self._sink.name)
+        address = f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
         state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
         if not confirmed:
             return state, Base()

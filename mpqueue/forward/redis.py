@@ -171,11 +171,11 @@ class RedisStream:
         """Check the server's role and its settings, and read its limit on the size of a body.
 
         Unless `allow_weak` is set, raise SinkRefused if the server may evict the stream or its
-        eviction policy cannot be read. A missing append-only file causes only a warning.
+        eviction policy cannot be read. Weak persistence causes only a warning.
         """
         settings: dict[str, str] = {}
         try:
-            for pattern in ("maxmemory*", "append*", "proto-max-bulk-len"):
+            for pattern in ("maxmemory*", "*append*", "proto-max-bulk-len"):
                 settings.update(self._client.config_get(pattern))
         except errors.ResponseError:  # The user may lack permission for CONFIG.
             pass
@@ -201,12 +201,20 @@ class RedisStream:
                 f"maxmemory-policy is {policy}, so Redis may evict the stream; run "
                 "CONFIG SET maxmemory-policy noeviction, or pass --allow-weak"
             )
-        volatile = settings.get("appendonly") == "no" or info.get("aof_enabled") == 0
-        if volatile and not self._warned:
+        if settings.get("appendonly") == "no" or info.get("aof_enabled") == 0:
+            cause, remedy = "the server has no append-only file", "appendonly yes"
+        elif settings.get("appendfsync") == "no":
+            cause, remedy = "appendfsync is no", "appendfsync everysec"
+        elif settings.get("no-appendfsync-on-rewrite") == "yes":
+            cause, remedy = "no-appendfsync-on-rewrite is yes", "no-appendfsync-on-rewrite no"
+        else:
+            return
+        self.unverified.append(f"when the server syncs to disk, because {cause}")
+        if not self._warned:
             self._warned = True
             self._options.on_warning(
-                f"{self.name}: the server has no append-only file, so a crash loses entries since "
-                "the last snapshot; run CONFIG SET appendonly yes, and set retain for the queue"
+                f"{self.name}: {cause}, so a power cut can lose many confirmed entries; run "
+                f"CONFIG SET {remedy}, and set retain for the queue"
             )
 
 

@@ -54,7 +54,7 @@ class Primary:
         """Validate the URL without connecting, and raise ValueError if it is invalid."""
         listed = servers(url)
         parts = listed[0]
-        self.name = name = redacted(url)
+        self.name = redacted(url)
         scheme, _, self.topology = parts.scheme.partition("+")
         query, path = parse_qsl(parts.query), parts.path
         self._master_name = ""
@@ -63,7 +63,7 @@ class Primary:
             master_name, _, database = path.strip("/").partition("/")
             self._master_name, path = unquote(master_name), f"/{database}"
             if not master_name:
-                raise ValueError(f"{name}: add the master name, as in {parts.scheme}://HOST/NAME")
+                raise ValueError(f"add the master name, as in {parts.scheme}://HOST/NAME")
             for option in ("username", "password"):
                 if value := dict(query).get(f"sentinel_{option}"):
                     self._sentinel_login[option] = value
@@ -71,10 +71,15 @@ class Primary:
         if self.topology == "unix":
             scheme = "unix"
         elif not (path.strip("/") or "0").isdecimal():
-            raise ValueError(f"{name}: the database must be a number, as in redis://HOST/0")
-        for option, value in query:
-            if not _OPTIONS.fullmatch(f"{option}={value}"):
-                raise ValueError(f"{name}: the option {option} is unknown or has a bad value")
+            raise ValueError("the database must be a number, as in redis://HOST/0")
+        for number, text in enumerate(parts.query.split("&"), 1):
+            if any(
+                pair in query and not _OPTIONS.fullmatch("=".join(pair)) for pair in parse_qsl(text)
+            ):
+                raise ValueError(
+                    f"option {number} after the URL's ? is unknown or has a bad value; correct or "
+                    "remove it"
+                )
         first = f"{scheme}://{parts.netloc}{path}?{urlencode(query)}"
         self._settings: dict[str, Any] = {
             "socket_timeout": timeout_s,
@@ -85,13 +90,16 @@ class Primary:
         }
         try:
             redis.ConnectionPool(**self._settings).make_connection()  # This does not connect.
-        except (TypeError, errors.RedisError) as error:
-            raise ValueError(f"{name}: invalid URL option: {error}") from None
+        except (TypeError, errors.RedisError):
+            raise ValueError(
+                "the Redis client rejects the URL's options; check their names and values, and use "
+                "ssl_ options only with rediss://"
+            ) from None
         if self.topology == "cluster" and self._settings.get("db"):
-            raise ValueError(f"{name}: Redis Cluster has only database 0; remove the number")
+            raise ValueError("Redis Cluster has only database 0; remove the number")
         if len(listed) > 1 and self.topology not in ("sentinel", "cluster"):
             raise ValueError(
-                f"{name}: a list of hosts requires redis+sentinel://HOSTS/MASTER_NAME or "
+                "a list of hosts requires redis+sentinel://HOSTS/MASTER_NAME or "
                 "redis+cluster://HOSTS"
             )
         port = 26379 if self.topology == "sentinel" else 6379

@@ -68,7 +68,10 @@ class RecordRefused(SinkError):
 class Sink(Protocol):
     """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    A sink may define three optional attributes: `prefetch`, `receipt` and `unverified`.
+    A sink may define four optional attributes: `address`, `prefetch`, `receipt` and `unverified`.
+
+    `address` identifies the destination if `name` omits a part that distinguishes it from others.
+    It may contain secrets, because it is never shown and only its hash is saved.
 
     The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
     that function before it waits for the server.
@@ -82,7 +85,7 @@ class Sink(Protocol):
     """
 
     name: str
-    """The address without secrets. It identifies the sink in messages and in the saved state."""
+    """The address without secrets. It is shown in messages, and is the default for `address`."""
 
     def open(self, source: Source) -> None:
         """Connect and check that the queue may write. A closed sink can be opened again.

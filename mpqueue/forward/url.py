@@ -1,10 +1,14 @@
-"""Validate sink URLs before a client library parses them, split their hosts, and redact them."""
+"""Validate sink URLs before a client library parses them, split their hosts, and redact them.
+
+Messages show only the scheme, hosts, ports and database of a valid URL. They show no part of an
+invalid URL, because any part of it could be a misplaced secret.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from urllib.parse import SplitResult, urlsplit, urlunsplit
+from urllib.parse import SplitResult, urlsplit
 
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 
@@ -16,7 +20,10 @@ _QUOTE = (
 
 def check(url: str) -> None:
     """Raise ValueError if a client could misparse the URL or leak its password in an error."""
-    rest = url.partition("://")[2]
+    rest = url.partition(":")[2]
+    if not rest.startswith("//"):
+        raise ValueError("the URL's scheme must be followed by ://, as in redis://HOST/0")
+    rest = rest[2:]
     if re.search(r",\s*[\w+]+://", rest) or re.match("[^/?]*@[^/?]*,[^/?]*@", rest):
         raise ValueError(
             "list several hosts in one URL, as in SCHEME://USER:PASSWORD@HOST1:PORT,HOST2:PORT; "
@@ -28,7 +35,8 @@ def check(url: str) -> None:
     ):
         raise ValueError(_QUOTE)
     place = re.split("[/?]", rest[len(secret + at) :])[0]
-    # These messages omit the host, because a misparsed URL can have the password there.
+    if "=" in rest[len(secret + at) :].partition("?")[0]:
+        raise ValueError("the URL's options must follow a ?; elsewhere, write = as %3D")
     if place.count("[") != place.count("]"):
         raise ValueError("invalid host in the URL; enclose an IPv6 address in [ and ]")
     for host in place.split(","):
@@ -43,8 +51,8 @@ def servers(url: str) -> list[SplitResult]:
 
     This is stricter than `check()`, because urllib also misparses a password that contains "?".
     """
-    before, hosts, after = _around_hosts(url)
     check(url)
+    before, hosts, after = _around_hosts(url)
     found = [_split(before + host + after) for host in hosts.split(",")]
     for parts in found:
         if len(found) > 1 and not parts.hostname:
@@ -70,9 +78,7 @@ def combine(failures: Sequence[SinkError], summary: str) -> SinkError:
 def _around_hosts(url: str) -> tuple[str, str, str]:
     """Return the text before the URL's hosts, the hosts, and the text after them."""
     match = re.fullmatch(r"([^:]*://(?:[^/?#]*@)?)([^/?#]*)(.*)", url, re.DOTALL)
-    if match is None:
-        scheme = url.partition(":")[0]
-        return f"{scheme}:", "", url[len(scheme) + 1 :]
+    assert match is not None  # check() has accepted the URL.
     return match[1], match[2], match[3]
 
 
@@ -80,9 +86,7 @@ def _split(url: str) -> SplitResult:
     try:
         parts = urlsplit(url)
     except ValueError:
-        if "@" in url:
-            raise ValueError(f"{_QUOTE}. Enclose an IPv6 address in [ and ]") from None
-        raise
+        raise ValueError(f"{_QUOTE}. Enclose an IPv6 address in [ and ]") from None
     query = re.sub(r"(^|&)(\w*password|\w*username|client_name|ssl_\w+)=[^&]*", "", parts.query)
     if parts.netloc and "@" in parts.path + query + parts.fragment:
         raise ValueError(_QUOTE)
@@ -90,13 +94,6 @@ def _split(url: str) -> SplitResult:
 
 
 def redacted(url: str) -> str:
-    """Return the URL without its password, query string and fragment, which may contain secrets.
-
-    A user name is kept only if the URL also has a password.
-    """
-    before, hosts, after = _around_hosts(url)
-    parts = urlsplit(before + after)
-    # A user name without a password may be a secret token.
-    user, _, password = parts.netloc.removesuffix("@").partition(":")
-    netloc = f"{user}@{hosts}" if user and password else hosts
-    return urlunsplit((parts.scheme, netloc, parts.path, "", ""))
+    """Return the scheme, hosts, ports and path of a URL that `servers()` has accepted."""
+    _, hosts, after = _around_hosts(url)
+    return f"{url.partition(':')[0]}://{hosts}{re.split('[?#]', after)[0]}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
@@ -61,7 +62,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-weak",
         action="store_true",
-        help="accept server settings that can lose confirmed items",
+        help="accept sink settings that can lose confirmed items",
     )
     parser.add_argument(
         "--strict",
@@ -89,6 +90,11 @@ def run(args: argparse.Namespace) -> int:
 
     With --once, stop as soon as no item is ready. With --check, only test the sink.
     """
+    # Do not let a later error quote a misplaced URL or connection string as the queue's path.
+    if re.search("[:=@]", args.path) and not os.path.isdir(args.path):
+        raise exit_codes.UsageError(
+            "PATH is not a directory and looks like a URL; pass the queue directory first"
+        )
     sink = _sink(args)
     with key_file.open_queue(args.path, args.key_file) as queue:
         with exit_codes.as_usage_error(ValueError):

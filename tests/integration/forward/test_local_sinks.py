@@ -253,3 +253,22 @@ def test_backup_takes_over_the_file_only_under_the_original_name(
 def test_a_file_url_with_a_fragment_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="%23"):
         open_sink(f"file:{tmp_path}/report#2.jsonl")
+
+
+def test_rotation_that_deletes_files_requires_allow_weak(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    open_queue().put(b"1")
+    url = f"file:{tmp_path}/out?max_bytes=2000&backups=1"
+    assert "backups=1 deletes" in forward_once(url, code=7)
+    assert "1 sent" in forward_once(url, "--allow-weak")
+
+
+def test_a_command_with_other_arguments_is_a_new_address(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    open_queue().put(b"1")
+    forward_once(f"exec:cat >>{tmp_path}/a")
+    assert "address has changed" in forward_once(f"exec:cat >>{tmp_path}/b", code=7)
+    forward_once(f"exec:cat >>{tmp_path}/b", "--acked", "resend")
+    assert lines(tmp_path / "a") == lines(tmp_path / "b")

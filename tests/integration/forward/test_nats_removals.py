@@ -34,7 +34,8 @@ def nats(server: Nats) -> Iterator[Nats]:
 
 def create_stream(nats: Nats, others: int = 0, **config: Any) -> None:
     """Create the stream and publish `others` messages on an unrelated subject."""
-    nats.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"], **config))
+    config.setdefault("subjects", ["mpq.>"])
+    nats.call(lambda js: js.add_stream(name="mpq", **config))
     for _ in range(others):
         nats.call(lambda js: js.publish("mpq.other", b""))
 
@@ -55,10 +56,10 @@ def test_messages_acked_out_of_order_are_not_counted_as_lost(
     create_stream(nats, others, retention="workqueue")
     q = open_queue()
     q.put_many([b"1", b"2", b"3"])
-    forward_once(nats.url)
+    forward_once(nats.url, "--allow-weak")
     nats.call(work)
     q.put(b"4")
-    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url)
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url, "--allow-weak")
 
 
 @pytest.mark.parametrize("others", [0, 3], ids=["quiet", "written by others since"])
@@ -99,12 +100,24 @@ def test_recreated_stream_that_others_refilled_and_drained_causes_a_resend(
     create_stream(nats, retention="workqueue")
     q = open_queue()
     q.put_many([b"1", b"2"])
-    forward_once(nats.url)
+    forward_once(nats.url, "--allow-weak")
     nats.call(lambda js: js.delete_stream("mpq"))
     create_stream(nats, 3, retention="workqueue")
     nats.call(lambda js: js.purge_stream("mpq"))
-    assert "2 resent" in forward_once(nats.url)
+    assert "2 resent" in forward_once(nats.url, "--allow-weak")
     assert nats.call(lambda js: js.stream_info("mpq")).state.messages == 2
+
+
+def test_rollback_of_a_dedicated_work_queue_causes_a_resend(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    create_stream(nats, retention="workqueue", subjects=[f"mpq.spool.{q.uuid}"])
+    nats.snapshot()
+    q.put_many([b"1", b"2"])
+    forward_once(nats.url)
+    nats.roll_back()
+    assert "2 resent" in forward_once(nats.url)
 
 
 @pytest.mark.parametrize("at", [b"1", b"5"], ids=["first", "last"])
@@ -116,7 +129,7 @@ def test_items_that_a_change_of_settings_discards_during_a_batch_are_sent_again(
 
     async def configure(js: Any, safe: bool) -> None:
         if change == "limit set":
-            await js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1 if safe else 2)
+            await js.update_stream(name="mpq", subjects=own, max_msgs=-1 if safe else 2)
         elif safe:
             await js.add_consumer("mpq", durable_name="reader")
         else:
@@ -132,9 +145,10 @@ def test_items_that_a_change_of_settings_discards_during_a_batch_are_sent_again(
                 pass
             await configure(client.jetstream(), True)
 
-    create_stream(nats, retention="limits" if change == "limit set" else "interest")
-    nats.call(lambda js: configure(js, True))
     q, publish = open_queue(), Client.publish
+    own = [f"mpq.spool.{q.uuid}"]
+    create_stream(nats, retention="limits" if change == "limit set" else "interest", subjects=own)
+    nats.call(lambda js: configure(js, True))
     items = [b"1", b"2", b"3", b"4", b"5"]
     q.put_many(items)
     with monkeypatch.context() as patch, pytest.raises(SinkError, match=r"max_msgs=2|consumers"):

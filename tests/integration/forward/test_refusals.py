@@ -22,7 +22,7 @@ from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue._sinks import database
 from mpqueue.cli import main
-from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
+from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -51,7 +51,7 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("secret@host:4222", "not a URL"),
         ("password=secret host=::1", "not a URL"),
         ("redis://:secret#1@h", "%23"),
-        ("redis://127.0.0.1:1?colour=red", "colour"),
+        ("redis://127.0.0.1:1?db=1&secret=red", "option 2"),
         ("redis://127.0.0.1:1/orders", "must be a number"),
         ("redis://:secret?1@h", "%3F"),
         ("redis://:secret?a=b@h", "%3F"),
@@ -61,9 +61,16 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("postgresql://me:secret%00@h/db", "forbidden"),
         ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
         ("postgresql://h/db?keepalives=zz", "keepalives"),
-        ("redis://h?retry=3", "retry"),
-        ("redis://h?socket_timeout=-1", "socket_timeout"),
-        ("redis://h?encoding=zz", "encoding"),
+        ("redis://h?retry=3", "option 1"),
+        ("redis://h?socket_timeout=-1", "option 1"),
+        ("redis://h?encoding=zz", "option 1"),
+        ("redis://h/secret", "must be a number"),
+        ("postgresql://h/db?sslmode=secret", "sslmode"),
+        ("postgresql://h/db?secret", "separator"),
+        ("postgresql://h/db&password=secret", "must follow a ?"),
+        ("file://me:secret@h/out", "does not name a local file"),
+        ("file:/out?token=secret", "only options"),
+        *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
         ("file:a%00b", "does not name a local file"),
         *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
         *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
@@ -83,10 +90,24 @@ def test_sink_name_does_not_reveal_secrets() -> None:
         "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
         "redis://secret@h/0",
         "nats://secret@h",
+        "nats://secret:x@h",
+        "postgresql://h/db?options=-capp.token%3Dsecret",
+        "exec:https://me:secret@h/path",
         "exec:A=secret B='a secret' send",
         "exec:A=$(echo secret) send",
     ):
         assert "secret" not in open_sink(url).name
+
+
+@pytest.mark.parametrize("url", ["redis://:secret@h/0", "redis:/:secret@h", "exec:send secret"])
+def test_misplaced_url_is_not_shown(
+    url: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("MPQUEUE_FORWARD_URL", "exec:cat")
+    assert main(["forward", url]) == 2
+    with pytest.raises(SystemExit):
+        main(["forward", "spool", "exec:cat", url])
+    assert "secret" not in capfd.readouterr().err
 
 
 def test_unreachable_redis_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
@@ -156,6 +177,34 @@ def test_redis_without_persistence_causes_a_warning(
         assert "no append-only file" in forward_once(redis.url)
         client.config_set("appendonly", "yes")
     q.put(b"stays")
+
+
+@pytest.mark.parametrize(
+    ("setting", "weak", "default"),
+    [("appendfsync", "no", "everysec"), ("no-appendfsync-on-rewrite", "yes", "no")],
+)
+def test_check_warns_if_redis_does_not_sync(
+    redis: Redis,
+    q: mpqueue.Queue,
+    capfd: pytest.CaptureFixture[str],
+    setting: str,
+    weak: str,
+    default: str,
+) -> None:
+    with redis.client() as client:
+        client.config_set(setting, weak)
+        assert main(["forward", q.path, redis.url, "--check"]) == 0
+        client.config_set(setting, default)
+    text = capfd.readouterr().err
+    assert f"CONFIG SET {setting} {default}" in text
+    assert "OK" not in text
+
+
+def test_postgres_options_that_the_server_rejects_are_not_shown(
+    postgres: Postgres, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    for options in ("-cwork_mem%3Dsecret", "secret"):
+        assert "secret" not in forward_once(f"{postgres.url}&options={options}", code=74)
 
 
 def test_unreachable_postgres_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
@@ -380,6 +429,80 @@ def test_trigger_that_discards_rows_is_refused(schema: Schema, forward_once: For
 @pytest.mark.parametrize(
     ("change", "why"),
     [
+        (trigger("RETURN NULL"), "a trigger discards rows"),
+        ("ALTER TABLE mpq_message SET UNLOGGED", "mpq_message is unlogged"),
+    ],
+    ids=["trigger", "unlogged"],
+)
+@pytest.mark.parametrize("plain", [True, False], ids=["plain", "with another trigger"])
+def test_table_that_is_changed_while_connected_receives_no_batch(
+    schema: Schema, change: str, why: str, plain: bool
+) -> None:
+    def between() -> None:
+        if running.sent == 1 and not len(q):
+            client.execute(change)
+            q.put_many([b"2", b"3"])
+
+    q, url, client = schema
+    if not plain:
+        client.execute(trigger("RETURN NEW").replace(" no", " harmless"))
+    q.put(b"1")
+    running = Forwarder(q, open_sink(url))
+    with pytest.raises(SinkRefused, match=why):
+        running.run(once=True, heartbeat=between)
+    assert (len(q), client.execute("SELECT seq FROM mpq_message").fetchall()) == (2, [(1,)])
+
+
+@pytest.mark.parametrize("rows", ["kept", "lost", "consumed"])
+def test_rows_that_vanish_from_an_unlogged_table_are_not_assumed_to_be_consumed(
+    schema: Schema, forward_once: ForwardOnce, rows: str
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    client.execute("ALTER TABLE mpq_message SET UNLOGGED")
+    forward_once(url, code=7)
+    if rows != "kept":
+        client.execute("TRUNCATE mpq_message")  # Crash recovery has the same effect.
+    client.execute("ALTER TABLE mpq_message SET LOGGED")
+    if rows != "kept":
+        text = forward_once(url, code=7)
+        assert "a crash may have removed" in text
+        if rows == "lost":
+            client.execute(text.partition(" run ")[2].partition(". If")[0])
+        else:
+            forward_once(url, "--allow-weak")
+    q.put(b"2")
+    assert f"1 sent, 0 skipped, {int(rows == 'lost')} resent, 0 lost" in forward_once(url)
+
+
+def test_check_refuses_a_user_who_cannot_copy_or_count_rows(
+    schema: Schema, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def check(change: str, code: int) -> str:
+        client.execute(change)
+        assert main(["forward", q.path, url.replace("tester", "writer"), "--check"]) == code
+        return capfd.readouterr().err
+
+    q, url, client = schema
+    client.execute(f"CREATE ROLE writer LOGIN; GRANT USAGE ON SCHEMA of_{q.uuid} TO writer")
+    client.execute("GRANT ALL ON mpq_source TO writer")
+    assert "GRANT SELECT" in check("GRANT INSERT ON mpq_message TO writer", 7)
+    assert ": OK;" in check("GRANT SELECT (queue, epoch, seq) ON mpq_message TO writer", 0)
+    assert "row-level security" in check("ALTER TABLE mpq_message ENABLE ROW LEVEL SECURITY", 7)
+
+
+def test_another_schema_is_a_new_address(schema: Schema, forward_once: ForwardOnce) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    client.execute(f"CREATE SCHEMA of_{q.uuid}2")
+    assert "address has changed" in forward_once(f"{url}2", "--create", code=7)
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
         ("ALTER TABLE mpq_message SET UNLOGGED", "mpq_message is unlogged"),
         ("ALTER TABLE mpq_source SET UNLOGGED", "mpq_source is unlogged"),
         ("ALTER TABLE mpq_message DROP headers", 'column "headers"'),
@@ -432,6 +555,7 @@ def test_nats_stream_that_can_drop_messages_is_refused(
             ({"max_age": 3600}, "max_age"),
             ({"storage": "memory"}, "stored in memory"),
             ({"no_ack": True}, "no_ack"),
+            ({"retention": "workqueue"}, "accepts other publishers"),
         ):
             server.call(lambda js, c=config: js.add_stream(name="s", subjects=["mpq.>"], **c))
             assert why in forward_once(server.url, code=7)
@@ -440,6 +564,11 @@ def test_nats_stream_that_can_drop_messages_is_refused(
         server.call(lambda js: js.add_consumer("s", durable_name="a", filter_subject="mpq.other.*"))
         assert "no consumers" in forward_once(server.url, code=74)
         server.call(lambda js: js.add_consumer("s", durable_name="b", filter_subject="mpq.spool.*"))
+        assert "accepts other publishers" in forward_once(server.url, code=7)
+        own = [f"mpq.spool.{q.uuid}"]
+        server.call(lambda js: js.delete_stream("s"))
+        server.call(lambda js, own=own: js.add_stream(name="s", subjects=own, retention="interest"))
+        server.call(lambda js: js.add_consumer("s", durable_name="b"))
         assert "1 sent" in forward_once(server.url)
     q.put(b"stays")
 
