@@ -212,7 +212,8 @@ META_SLOT = Layout(
     "mpq_meta_slot",
     4096,
     "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q seq_mark:Q "
-    "generation_mark:Q inode:Q device:Q poison_errno:i poison_stage:I sealed:I reserved0:I "
+    "generation_mark:Q inode:Q device:Q poison_errno:i poison_stage:I sealed:I "
+    "directory_inode:I "
     "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s reserved:744s "
     "keys_count:I reserved1:I keys:512s dedup_mask:32s reserved2:1488s hash:Q",
 )

@@ -55,9 +55,20 @@ def _is_regular(file: Any) -> bool:
     return _is_plain(file) and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
-def regular_files() -> Files:
-    """Return the regular files that this process has opened with open() for buffered writing."""
-    return [weakref.ref(file) for file in _find_files(_is_regular) if type(file) is not io.FileIO]
+def _is_output(file: Any) -> bool:
+    """Return whether `file` writes to a regular file or to stdout.
+
+    Other pipes and sockets are excluded, because flushing them could block.
+    """
+    if not _is_plain(file):
+        return False
+    found = os.fstat(file.fileno())
+    return stat.S_ISREG(found.st_mode) or os.path.samestat(found, os.fstat(1))
+
+
+def output_files() -> Files:
+    """Return this process's buffered file objects that write to a regular file or to stdout."""
+    return [weakref.ref(file) for file in _find_files(_is_output) if type(file) is not io.FileIO]
 
 
 def compressed_file() -> str:
@@ -94,13 +105,13 @@ class _RecordingOpen:
 
 
 class OpenFiles:
-    """The regular files that a worker has open for writing.
+    """The regular files and the wrappers of stdout that a worker has open for writing.
 
     Searching the heap after every job would be too slow, so open() is wrapped to record new files.
     """
 
     def __init__(self, inherited: Files) -> None:
-        self._files = inherited + regular_files()
+        self._files = inherited + output_files()
         self._new: Files = []
         self._lost: list[OSError] = []
         for reference in self._files:
@@ -171,18 +182,18 @@ def _raw_of(file: Any) -> Any:
 
 def _needs_flush(file: Any) -> bool:
     try:
-        return _is_regular(file) and file.writable()
+        return _is_output(file) and file.writable()
     except (OSError, ValueError):  # The file was closed or detached.
         return False
 
 
 def before_fork() -> Files:
-    """Flush the supervisor's buffered regular files, so that a worker inherits empty buffers.
+    """Flush the supervisor's buffered output files, so that a worker inherits empty buffers.
 
     Return the files that were flushed successfully. Errors are ignored.
     """
     flushed = []
-    for reference in regular_files():
+    for reference in output_files():
         with contextlib.suppress(AttributeError, OSError, ValueError):
             reference().flush()  # type: ignore[union-attr]
             flushed.append(reference)

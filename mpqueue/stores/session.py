@@ -60,6 +60,8 @@ class _Session:
             with contextlib.closing(self.lock):
                 while self.handles:
                     self.handles.pop().close()
+                # Unlock explicitly, because a forked child may share the descriptor.
+                fcntl.flock(self.lock, fcntl.LOCK_UN)
 
     def __del__(self) -> None:
         if not sys.is_finalizing():  # At exit, a daemon thread may still be using the handles.

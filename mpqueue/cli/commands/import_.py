@@ -11,6 +11,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core.stall import Stall
+from mpqueue._native import xxh64
 from mpqueue._util import progress
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
@@ -23,7 +24,7 @@ from mpqueue.cli.support import (
     queues,
     stdin_pipe,
 )
-from mpqueue.codecs.registry import lookup
+from mpqueue.codecs.registry import decode_body, lookup
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, NoSpace
 from mpqueue.reader import inspect
 
@@ -118,23 +119,22 @@ def _max_item(path: str) -> int:
         return int(view.meta.options["max_item"])
 
 
-def _identity(id: bytes, enqueued_at: float, location: bytes = b"") -> bytes:
-    """Return a deduplication key made of an exported item's ID, location and enqueue time.
+def _identity(id: bytes, enqueued_at: float, body: bytes, location: bytes = b"") -> bytes:
+    """Return a deduplication key made of an exported item's ID, location, enqueue time and body.
 
-    The enqueue time distinguishes items that share an ID because their queue was rolled back.
+    The enqueue time distinguishes items that share an ID because their queue was rolled back. The
+    hash of the body distinguishes the items that a filter has made from one exported item.
     """
-    if enqueued_at:
-        return b"%b@%b/%.3f" % (id, location, enqueued_at)
-    return id + b"@" + location if location else id
+    return b"%b@%b/%.3f/%x" % (id, location, enqueued_at, xxh64(body))
 
 
 class _Importer:
     """Puts batches of imported items with one flush each, skipping items imported earlier.
 
-    An exported item counts as already imported if an earlier item had the same ID, enqueue time and
-    location (see `framing.location_of`). Its own deduplication key does not identify it, because
-    unrelated items may share a key. Only an item without an ID is identified by that key. Repeats
-    are detected only within the queue's `key_window`.
+    An exported item counts as already imported if an earlier item had the same ID, body, enqueue
+    time and location (see `framing.location_of`). Its own deduplication key does not identify it,
+    because unrelated items may share a key. Only an item without an ID is identified by that key.
+    Repeats are detected only within the queue's `key_window`.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ class _Importer:
             for entry in self._put_ordinary(entries[first:]):
                 framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
                 try:
-                    key = self._put_one(self._encrypted(entry))
+                    key = self._put_one(entry)
                 except MpqueueError:
                     raise
                 except ValueError as error:
@@ -205,7 +205,7 @@ class _Importer:
             if special or codec not in (None, self._codec):
                 yield entry
                 continue
-            identity = _identity(identity, metadata.enqueued_at / 1e9 if metadata else 0)
+            identity = _identity(identity, metadata.enqueued_at / 1e9 if metadata else 0, body)
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -240,11 +240,12 @@ class _Importer:
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
+        body, entry = entry.body, self._encrypted(entry)
         if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = _identity(entry.id, entry.metadata.enqueued_at / 1e9, entry.location)
+        identity = _identity(entry.id, entry.metadata.enqueued_at / 1e9, body, entry.location)
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or entry.metadata.origin.startswith(self._uuid):
@@ -288,13 +289,16 @@ class _Importer:
             self._flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    _identity(each.id.encode(), enqueued_at)
+                    _identity(each.id.encode(), enqueued_at, self._plaintext(each.body))
                     for each in view.items(unacked_only=False)
                     if each.key
                     # Also match input that has no enqueue times.
                     for enqueued_at in (each.enqueued_at, 0)
                 }
         return self._ids
+
+    def _plaintext(self, body: bytes) -> bytes:
+        return body if self._queue._encode is None else bytes(decode_body(self._queue, body, "", 0))
 
     def _claim_first(self, entry: framing.Entry, candidates: list[bytes]) -> bytes | None:
         """Put the item with the first of the candidate deduplication keys that is short enough.

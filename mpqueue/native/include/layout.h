@@ -289,7 +289,7 @@ struct mpq_meta_slot {
     uint32_t poison_errno; /* 0 or the errno of the failed flush */
     uint32_t poison_stage; /* the step of the flush that failed (MPQ_STAGE_*) */
     uint32_t sealed;
-    uint32_t reserved0;
+    uint32_t directory_inode; /* low 32 bits of the inode of the queue's directory; 0 if unknown */
     struct mpq_options options;
     uint8_t own_uuid[16]; /* a backup's own UUID, used in the ids of new items */
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */

@@ -246,6 +246,13 @@ static mpq_status open_meta(struct mpq_queue *queue, struct mpq_error *error)
     mpq_status status = mpq_meta_read(queue, &meta, error);
     if (status != MPQ_OK)
         return status;
+    if (now.st_nlink > 1 && meta.directory_inode != 0 &&
+        meta.directory_inode != mpq_directory_inode(queue))
+        return mpq_fail(error, MPQ_NOT_A_QUEUE,
+                        "%s: this copy of a queue shares its files with another directory through "
+                        "hard links, so using it would change both; copy it with `cp -a` and open "
+                        "that copy",
+                        queue->path);
     queue->initial_options = meta.options;
     queue->hash_seed = meta.hash_seed;
     queue->segment_size = meta.options.segment_size;

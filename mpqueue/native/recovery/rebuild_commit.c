@@ -358,6 +358,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     meta->epoch = queue->control->epoch;
     meta->inode = queue->meta_inode;
     meta->device = queue->meta_device;
+    meta->directory_inode = mpq_directory_inode(queue);
     meta->seq_mark = mpq_max64(meta->seq_mark, tail.next_seq + MPQ_SEQ_BLOCK);
     meta->generation_mark = mpq_max64(meta->generation_mark, MPQ_POSITION_GEN(tail.position) + 1);
     meta->poison_errno = meta->poison_stage = 0;

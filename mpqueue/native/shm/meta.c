@@ -168,6 +168,12 @@ bool mpq_meta_exists(struct mpq_queue *queue)
     return exists;
 }
 
+uint32_t mpq_directory_inode(struct mpq_queue *queue)
+{
+    struct stat now;
+    return queue->io->fstat(queue->io, mpq_dir_fd(queue), &now) == 0 ? (uint32_t)now.st_ino : 0;
+}
+
 int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16])
 {
     if (io->random(io, uuid, 16) != 0)

@@ -32,6 +32,9 @@ mpq_status mpq_meta_update(struct mpq_queue *queue,
                            void (*change)(struct mpq_meta_slot *meta, void *arg), void *arg,
                            const struct mpq_call *call, struct mpq_error *error);
 
+/* Returns the value for mpq_meta_slot.directory_inode. */
+uint32_t mpq_directory_inode(struct mpq_queue *queue);
+
 /* Generates a random UUID. Returns 0, or -1 with errno set. */
 int mpq_uuid_generate(mpq_io *io, uint8_t uuid[16]);
 

@@ -625,3 +625,15 @@ def test_import_says_that_a_full_queue_has_only_delayed_items(
         queue.put(b"later", delay=3600)
         code, _, stderr = run("import", spool, stdin=b'{"body": "x"}\n')
     assert (code, "every item in the queue is delayed" in stderr) == (6, True), stderr
+
+
+@pytest.mark.parametrize("key", [None, "order-1"])
+def test_items_with_one_id_and_different_bodies_are_all_imported(
+    run: Run, spool: Path, tmp_path: Path, key: str | None
+) -> None:
+    with mpqueue.Queue(spool, key_window=8) as queue:
+        queue.put(b"whole", key=key)
+    line = run("export", spool)[1]
+    parts = b"".join(line.replace(b"whole", part) for part in (b"a", b"b", b"a"))
+    assert run("import", tmp_path / "target", stdin=parts)[0] == 0
+    assert [body for body, _, _ in drained(tmp_path / "target")] == [b"a", b"b"]

@@ -41,8 +41,12 @@ def test_items_stay_queued_until_put_has_stored_the_output(
 
 
 HANDLER = """
-import os
+import io, os, sys
+wrapper = io.TextIOWrapper(sys.stdout.buffer)
 def handle(value):
+    if value == b"9":  # This output is in a buffer of its own when the handler returns.
+        wrapper.write("9:" + "x" * 5000)
+        return
     print(value.decode(), end=":", flush=value != b"3")
     if value == b"3":
         raise RuntimeError

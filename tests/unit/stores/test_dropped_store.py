@@ -1,7 +1,10 @@
-"""A store that is dropped without close() cannot harm the data of its next owner."""
+"""A store that was closed or dropped does not affect the next owner of its database."""
 
 import gc
+import multiprocessing
 from pathlib import Path
+
+import pytest
 
 from conftest import RunPython
 from mpqueue.stores import SqliteStore, StoreQueue
@@ -26,3 +29,11 @@ def test_the_database_is_closed_before_its_lock(spool: Path, run_python: RunPyth
             assert len(queue) == 2
     finally:
         gc.enable()
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_an_idle_child_does_not_keep_a_closed_store_locked(spool: Path) -> None:
+    store = SqliteStore(spool)
+    with multiprocessing.get_context("fork").Pool(1):
+        store.close()
+        SqliteStore(spool).close()
