@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import Base, Change, Ledger, position_of
+from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
 from mpqueue.reader.forward_file import NAME, UNSAVED, State, journal_line, parse_journal, read
 
@@ -61,7 +61,7 @@ class StateFile:
     Attributes:
         state: The current state. Changes take effect on disk at the next `save()`.
         ledger: The current ledger. Change its contents only through `apply()`.
-        base: The records that count as sent although the sink does not store them under this
+        bases: The records that count as sent although the sink does not store them under this
             queue's UUID. Change it only through `rebase()`.
         corrupt: Whether the file had contents that could not be used.
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
@@ -75,7 +75,7 @@ class StateFile:
         self._paths = os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
         self.ledger = Ledger(position_of(state.offset))
-        self.base = Base()
+        self.bases: Bases = ()
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
         self._size = self._replay(state.size)
         intact = self._size == state.size and state.running in (0, queue.stats().epoch)
@@ -84,9 +84,9 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:
-            # The saved base may be out of date, so clear it. This can make the forwarder resend
+            # The saved bases may be out of date, so clear them. This can make the forwarder resend
             # more records, but cannot make it skip any.
-            self.rebase(Base())
+            self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._behind = False  # Whether the file lacks a change because the disk was full.
         self._synced = time.monotonic()
@@ -97,10 +97,10 @@ class StateFile:
         """Apply the journal up to its first invalid entry, and return the valid length."""
         entries, length = parse_journal(os.pread(self._fileno(), size, sector_record.SIZE))
         for entry in entries:
-            if isinstance(entry, Base):
-                self.base = entry
-            else:
+            if isinstance(entry, Change):
                 self.ledger.apply(entry)
+            else:
+                self.bases = entry
         return length
 
     def _fileno(self) -> int:
@@ -114,11 +114,22 @@ class StateFile:
         self._pending.append(_entry(change))
         self.ledger.apply(change)
 
-    def rebase(self, base: Base) -> None:
-        """Replace the `base` attribute. The next `save()` commits it together with the state."""
-        if base != self.base:
-            self._pending.append(_base_entry(base))
-            self.base = base
+    def rebase(self, bases: Bases) -> None:
+        """Replace the `bases` attribute. The next `save()` commits it together with the state."""
+        if bases != self.bases:
+            self._pending.append(_bases_entry(bases))
+            self.bases = bases
+
+    def clear(self) -> None:
+        """Forget which records were sent, but keep the counters. The next `save()` commits this."""
+        self.apply(Change(0, self.ledger.end))
+        self.rebase(())
+        self.ledger.confirmed = self.ledger.sink = 0
+        self.incomplete = False
+        old = self.state
+        self.state = State(
+            old.queue, sent=old.sent, lost=old.lost, unreported=old.unreported, running=0
+        )
 
     def save(self, state: State) -> None:
         """Write `state` and the pending ledger changes to the file.
@@ -166,7 +177,7 @@ class StateFile:
         written, the old one is kept and no error is raised.
         """
         self.ledger.summarize(MAX_SPANS)
-        journal = _snapshot(self.ledger) + _base_entry(self.base)
+        journal = _snapshot(self.ledger) + _bases_entry(self.bases)
         state = self.state._replace(size=len(journal))
         data = sector_record.pack(state._asdict()) + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
@@ -221,8 +232,10 @@ def _entry(change: Change) -> bytes:
     return journal_line(b"[%d,%d,[%b]]" % (change.after, change.until, spans))
 
 
-def _base_entry(base: Base) -> bytes:
-    return journal_line(json.dumps(base._asdict()).encode())
+def _bases_entry(bases: Bases) -> bytes:
+    *earlier, newest = bases or (Base(),)
+    fields = newest._asdict() | ({"earlier": earlier} if earlier else {})
+    return journal_line(json.dumps(fields).encode())
 
 
 def _snapshot(ledger: Ledger) -> bytes:

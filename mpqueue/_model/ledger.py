@@ -13,14 +13,15 @@ Every decision of the forwarder follows from this invariant:
 - An item is acked without being sent only if it is in the ledger and not above the sink offset.
 - A lost record leaves the ledger only through a `Change` that counts it. The sink offset can
   therefore pass a lost record only if the record was resent or counted.
-- A change of destination keeps the ledger. It changes only the `Base`.
+- A change of destination keeps the ledger. It changes only the `Bases`.
 """
 
 from __future__ import annotations
 
 import enum
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -86,17 +87,48 @@ class Change(NamedTuple):
 class Base(NamedTuple):
     """Records that count as sent although the sink does not store them under this queue's UUID.
 
-    These are the records up to `position`. They were sent by the queue from which this one was
-    restored, or to another destination. Until the sink has a record from this queue, `position` is
-    used as the sink offset.
+    These are the records after the previous base and up to `position`. They were sent by a queue
+    from which this one descends through backups, or to another destination.
     """
 
     position: Position = 0
     uuid: str = ""
-    """The UUID under which the original of a restored queue sent the records, or "" if they went
-    to another destination and the operator chose to skip them."""
+    """The UUID under which an earlier queue sent the records, or "" if the operator chose to skip
+    all records up to `position`. The earlier bases then do not apply to the current destination."""
     receipt: int = 0
     """The position that the sink's server assigned to the last of these records."""
+
+
+Bases = tuple[Base, ...]
+"""The bases of a queue, oldest first. Each restore and each decision to skip records adds one."""
+
+
+def end_of(bases: Bases) -> Position:
+    """Return the position that is used as the sink offset until this queue has sent a record."""
+    return bases[-1].position if bases else 0
+
+
+def check_bases(
+    bases: Bases, sink_offset: Callable[[Base], Position]
+) -> tuple[Bases, list[tuple[Position, Position]]]:
+    """Compare each base that applies to the current destination with its sink offset.
+
+    Returns:
+        The bases without the records that the sink has lost, and the ascending ranges
+        (after, until] of those records.
+    """
+    first = max((number + 1 for number, base in enumerate(bases) if not base.uuid), default=0)
+    kept, gaps, start = bases[:first], [], end_of(bases[:first])
+    for base in bases[first:]:
+        stored = max(start, sink_offset(base))
+        if stored >= base.position:
+            kept += (base,)
+        else:
+            gaps.append((stored, base.position))
+            if stored > start:
+                kept += (Base(stored, base.uuid, -1),)
+        start = base.position
+    return kept, gaps
 
 
 def spans_of(offsets: Sequence[Offset]) -> list[Span]:
@@ -148,6 +180,21 @@ class Ledger:
         spans = self.spans[self._overlap(after, until)]
         return [part for span in spans for part in span.clip(after, until)]
 
+    def rewind(self, position: Position, records: int) -> Position:
+        """Return the sink offset that remains if the last `records` up to `position` are lost.
+
+        The result is too low rather than too high if the ledger does not identify those records.
+        """
+        for span in reversed(self.between(0, position)):
+            if span.kind == Kind.SENT and span.records > records:
+                return span.last - records
+            if records <= 0:
+                return span.last
+            position = span.first - 1
+            if span.kind == Kind.SENT:
+                records -= span.records
+        return position
+
     # ---- Transitions. Those that return a Change take effect when it is passed to apply().
 
     def advance(self, position: Position) -> int:
@@ -169,10 +216,14 @@ class Ledger:
         """Return the change that counts every record that the sink is still missing as lost."""
         return self._replace_missing(self.confirmed, ())
 
-    def write_off_between(self, after: Position, until: Position) -> Change:
-        """Return the change that counts the records in (after, until] as lost."""
-        missing = self.between(after, until)
-        return Change(after, until, (), _count(missing), all(s.kind == Kind.SENT for s in missing))
+    def write_off_ranges(self, ranges: Sequence[tuple[Position, Position]]) -> Change:
+        """Return the change that counts the records in ascending ranges (after, until] as lost."""
+        if not ranges:
+            return Change(0, 0)
+        missing = [span for each in ranges for span in self.between(*each)]
+        kept = [span for one, two in pairwise(ranges) for span in self.between(one[1], two[0])]
+        exact = all(span.kind == Kind.SENT for span in missing)
+        return Change(ranges[0][0], ranges[-1][1], kept, _count(missing), exact)
 
     def apply(self, change: Change) -> None:
         """Apply a change to the ledger.

@@ -78,7 +78,7 @@ class Sequencer:
         consumer: Consumer[Any],
         offsets: Offsets,
         warn: Callable[[str], object],
-        was_sent: Callable[[Offset], bool] = lambda offset: True,
+        was_sent: Callable[[Offset], bool],
     ) -> None:
         """Take over a consumer that has not reserved any item yet.
 

@@ -25,8 +25,9 @@ rename. Otherwise a power cut may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
 before each batch, by a change of the inode or the size. Entries that they remove are not written
-again, with one exception: if entries contain their positions and the last entry of F is before P,
-then F was replaced by an older copy or lost its end. P is then moved back to that entry.
+again, with one exception: if F was replaced by an older copy or lost its end, P is moved back. If
+entries contain their positions, P becomes that of the last entry of F. Otherwise, such a file is
+recognized by having the same first line and fewer lines, and the caller computes the new P.
 """
 
 from __future__ import annotations
@@ -37,12 +38,13 @@ import fcntl
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, Self
 
 from mpqueue import _native
 from mpqueue._util import descriptors, sector_record
 from mpqueue._util.linux import boot_id
+from mpqueue._util.plural import count
 from mpqueue.reader.segment import refuse_queue_file
 
 Position = tuple[int, int]
@@ -67,8 +69,10 @@ class Checkpoint(NamedTuple):
     tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool
     boot: str
-    enqueued_at: float = 0.0  # The enqueue time of the last item, or 0 if unknown.
+    enqueued_at: float = 0.0  # Only earlier versions set this field.
     appending: bool = True  # Whether part of a batch may follow `size`.
+    lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
+    head: int = 0  # A hash of the start of the first line.
 
 
 class RotatingFile:
@@ -84,6 +88,7 @@ class RotatingFile:
         backups: int | None = None,
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
+        rewind: Callable[[Position, int], Position] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -99,6 +104,8 @@ class RotatingFile:
                 from.
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
+            rewind: Replaces `position_of` if entries do not contain their positions. It receives
+                the last position and a number of lost lines, and returns the new position.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -115,9 +122,8 @@ class RotatingFile:
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
-        self.enqueued_at = 0.0
-        """The enqueue time of the item at `position`, or 0 if it is unknown."""
-        self._position_trusted = True
+        self._rewind = rewind
+        self._lines = self._head = 0
         # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
         # compares them with its entries to avoid duplicates.
         self._resuming = False
@@ -170,20 +176,21 @@ class RotatingFile:
         """Return whether `position` is at or before that of the last entry written.
 
         Such an item is assumed to be in this file or a rotated one, and the files are not searched.
-        After `forget_position()`, the result is False until the next entry is written.
         """
-        return self._position_trusted and position <= self._position
+        return position <= self._position
 
-    def forget_position(self) -> None:
-        """Treat every item as unwritten. The next write stores a new position."""
-        self._position_trusted = False
+    def move_to(self, position: Position | None) -> None:
+        """Durably replace the position, without changing the data file."""
+        if position != self.position:
+            self._position = position or (0, 0)
+            self._write_both_slots()
 
     def refresh(self) -> None:
         """Pick up changes that another program has made to the file.
 
-        `position` moves back if the file has lost its last entries and `position_of` was given.
-        Nothing happens if the file is missing, its descriptors were closed, or an interrupted batch
-        is still to be resumed.
+        `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
+        was given. Nothing happens if the file is missing, its descriptors were closed, or an
+        interrupted batch is still to be resumed.
         """
         if not self._resuming and not self._lost and os.path.exists(self.path):
             self._follow()
@@ -192,15 +199,11 @@ class RotatingFile:
     def _lost(self) -> bool:
         return self._sidecar.lost or (self._file is not None and self._file.lost)
 
-    def write(
-        self,
-        entries: Iterable[tuple[Position, bytes]],
-        times: Mapping[Position, float] | None = None,
-    ) -> None:
+    def write(self, entries: Iterable[tuple[Position, bytes]]) -> None:
         """Append entries in position order. The caller may ack their items on return.
 
-        An entry is never split across files. `times` maps positions to enqueue times. After an
-        OSError, the caller can retry the entries for which `contains()` is false.
+        An entry is never split across files. After an OSError, the caller can retry the entries
+        for which `contains()` is false.
         """
         if self._lost:
             # The application closed these descriptors, typically by daemonizing, which released the
@@ -209,9 +212,8 @@ class RotatingFile:
             self._resuming = False
             self._attach()
         self._sidecar.fileno()  # Raises if the file is closed.
-        times = times or {}
         if self._resuming:
-            entries = self._resume(deque(entries), times)
+            entries = self._resume(deque(entries))
             if not entries:
                 return
         last = self._position
@@ -224,19 +226,17 @@ class RotatingFile:
         size = self._size
         for position, data in entries:
             if self._max_bytes is not None and size and size + len(data) > self._max_bytes:
-                self._append(lines, last, times.get(last, 0.0))
+                self._append(lines, last)
                 self._rotate()
                 lines, size = [], self._size
             lines.append(data)
             size += len(data)
             last = position
-        self._append(lines, last, times.get(last, 0.0))
+        self._append(lines, last)
 
     # ---- The data file
 
-    def _resume(
-        self, entries: deque[tuple[Position, bytes]], times: Mapping[Position, float]
-    ) -> deque[tuple[Position, bytes]]:
+    def _resume(self, entries: deque[tuple[Position, bytes]]) -> deque[tuple[Position, bytes]]:
         """Skip the leading entries that an interrupted batch already wrote, and return the rest.
 
         A partly written entry is completed, and the checkpoint is advanced past the skipped
@@ -256,7 +256,7 @@ class RotatingFile:
             self._overwrite(bytes(matched[:present]))
             self._write_all(bytes(matched[present:]))
             self._flush(self._fd)
-            self._commit(bytes(matched), last, times.get(last, 0.0))
+            self._commit(bytes(matched), last)
         unmatched = os.fstat(self._fd).st_size - self._size
         if entries and unmatched > 0:
             self._warn(
@@ -280,7 +280,7 @@ class RotatingFile:
         finally:
             fcntl.fcntl(self._fd, fcntl.F_SETFL, os.O_APPEND)
 
-    def _append(self, lines: list[bytes], last: Position, enqueued_at: float) -> None:
+    def _append(self, lines: list[bytes], last: Position) -> None:
         if not lines:
             return
         data = b"".join(lines)
@@ -295,13 +295,15 @@ class RotatingFile:
                 if found and data.startswith(found):  # No other program has appended.
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
-        self._commit(data, last, enqueued_at)
+        self._commit(data, last)
 
-    def _commit(self, data: bytes, last: Position, enqueued_at: float) -> None:
+    def _commit(self, data: bytes, last: Position) -> None:
         self._size += len(data)
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
-        self._position, self.enqueued_at = last, enqueued_at
-        self._position_trusted = True
+        self._position = last
+        if self._rewind is not None and (self._lines or self._size == len(data)):
+            self._head = self._head if self._lines else _hash_head(self._fd)
+            self._lines += data.count(b"\n")
         self._write_checkpoint()
 
     def _write_all(self, data: bytes) -> None:
@@ -345,7 +347,7 @@ class RotatingFile:
         if named is None or named.st_ino != self._inode:
             self._open()
         elif named.st_size != self._size:
-            self._adopt(named.st_size)
+            self._adopt(named.st_size, same_inode=True)
         else:
             return
         self._write_checkpoint()
@@ -362,28 +364,45 @@ class RotatingFile:
             self._file.close()
         self._file = descriptors.Descriptor(fd, self.path)
         found = os.fstat(fd)
-        self._inode = found.st_ino
-        self._adopt(found.st_size)
+        same_inode, self._inode = self._inode == found.st_ino, found.st_ino
+        self._adopt(found.st_size, same_inode)
         self._flush_directory()
 
-    def _adopt(self, size: int) -> None:
+    def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
 
-        If `position_of` finds that the file's last entry precedes `position`, move `position` back
-        to that entry.
+        If the file has lost its last entries, move `position` back.
         """
+        if self._rewind is not None:
+            self._count_lines(size, same_inode, self._rewind)
         self._size = size
         self._tail = _bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
             self._size += 1
+            if self._rewind is not None:
+                self._lines, self._head = self._lines + 1, _hash_head(self._fd)
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._flush(self._fd)
         if self._position_of is not None and self.position is not None:
             positions = map(self._position_of, _lines_backward(self._fd, self._size))
             last = next(filter(None, positions), self._position)
             if last < self._position:
-                self._position, self.enqueued_at = last, 0.0
+                self._position = last
+
+    def _count_lines(
+        self, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
+    ) -> None:
+        """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
+        intact = same_inode and self._lines and _bytes_before(self._fd, self._size) == self._tail
+        start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
+        for at in range(start, size, _CHUNK):
+            lines += os.pread(self._fd, min(_CHUNK, size - at), at).count(b"\n")
+        head = _hash_head(self._fd)
+        if head == self._head and (lost := self._lines - lines) > 0:
+            self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
+            self._position = rewind(self._position, lost)
+        self._lines, self._head = lines, head
 
     # ---- The checkpoint file
 
@@ -405,14 +424,19 @@ class RotatingFile:
         if saved is not None:
             self._turn = saved.turn
             if saved.queue == self._queue:
-                self._position, self.enqueued_at = (saved.epoch, saved.seq), saved.enqueued_at
+                self._position = saved.epoch, saved.seq
+                if self._rewind is not None:
+                    self._lines, self._head = saved.lines, saved.head
                 self._find_interrupted_batch(saved)
             else:
                 self._warn(f"{self.path}: the file was written from another queue, {saved.queue}")
         if not self._resuming:
             self._open()
-        # Overwrite and flush both checkpoint slots. Each slot records whether batches are flushed
-        # (`synced`), and the previous run may have used a different setting.
+        # Each slot records whether batches are flushed (`synced`), and the previous run may have
+        # used a different setting.
+        self._write_both_slots()
+
+    def _write_both_slots(self) -> None:
         self._write_checkpoint()
         self._write_checkpoint()
         os.fdatasync(self._sidecar.fileno())
@@ -433,6 +457,7 @@ class RotatingFile:
         rebooted = saved.boot != self._boot
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
             self._warn(f"{path}: the file was changed by another program or by a power cut")
+            self._inode = 0  # The saved line count does not describe this file.
         elif size > saved.size:
             if rebooted and not saved.synced:
                 self._warn(f"{path}: lines may be duplicated or missing after a power cut")
@@ -479,8 +504,9 @@ class RotatingFile:
             _native.xxh64(self._tail),
             self._synced,
             self._boot,
-            self.enqueued_at,
-            intent or self._resuming,
+            appending=intent or self._resuming,
+            lines=self._lines,
+            head=self._head,
         )
         try:
             fd = self._sidecar.fileno()
@@ -507,6 +533,11 @@ def _is_corrupt_checkpoint(data: bytes) -> bool:
 def _bytes_before(fd: int, size: int) -> bytes:
     start = max(0, size - _TAIL)
     return os.pread(fd, size - start, start)
+
+
+def _hash_head(fd: int) -> int:
+    line, newline, _ = os.pread(fd, _TAIL, 0).partition(b"\n")
+    return _native.xxh64(line + newline)
 
 
 def _lines_backward(fd: int, size: int) -> Iterator[bytes]:

@@ -42,7 +42,12 @@ def processes() -> Iterator[Process]:
 
 
 def boot_id() -> str:
-    """Return the kernel's boot ID, or an empty string if it cannot be read."""
+    """Return the kernel's boot ID, or an empty string if it cannot be read.
+
+    As in the C core, the first 39 bytes of the environment variable MPQ_BOOT_ID override the ID.
+    """
+    if override := os.environb.get(b"MPQ_BOOT_ID"):
+        return override[:39].decode("ascii", "replace")
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

@@ -85,12 +85,17 @@ class Forwarder:
     lost: int = 0
     """The number of records that the sink lost and that could not be resent. It includes losses
     that a previous forwarder found but could not report because it was killed."""
+    lost_is_exact: bool = True
+    """False if `lost` may be only an upper bound."""
     missing: int = 0
     """An upper bound on the number of acked items that the sink lacked in the last `check()`."""
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
     """The number of times that corrupt data in the queue was skipped."""
+
+    _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
+    _offset_is_exact = True  # Whether the sink offset is never lower than the sink's last record.
 
     def __init__(
         self,
@@ -113,7 +118,8 @@ class Forwarder:
             raise ValueError(f"invalid name {name!r}; use up to 64 letters, digits, _ and -")
         if acked not in (None, "resend", "skip"):
             raise ValueError(f"invalid value {acked!r} for acked; use 'resend', 'skip' or None")
-        if queue._encode is not None and not queue.options.codec.endswith("+aes"):
+        decodes = queue._encode is not None and not queue.options.codec.endswith("+aes")
+        if decodes and self._needs_bytes:
             raise ValueError(
                 f"{queue.path}: only bytes can be forwarded; open the queue with raw=True"
             )
@@ -164,7 +170,7 @@ class Forwarder:
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
         with self._queue.consumer(wait=self._wait) as consumer:
-            file = StateFile(self._queue)
+            file = self._open_state()
             ledger = file.ledger
             sequencer = Sequencer(
                 consumer, self._offsets, self._warn, lambda at: ledger.was_sent(position_of(at))
@@ -177,9 +183,10 @@ class Forwarder:
             lost_before = self.lost
             try:
                 if file.state.unreported:
+                    self.lost_is_exact = False
                     self._warn(
                         f"{self._sink.name}: the previous forwarder was killed after it found that "
-                        f"the sink had lost {count(file.state.unreported, 'record')}"
+                        f"the sink had lost up to {count(file.state.unreported, 'record')}"
                     )
                 reconciler = self._reconciler(file)
                 while True:
@@ -223,6 +230,9 @@ class Forwarder:
             found = reconciler.probe()
             self.missing = reconciler.count_missing(found)
             return found.last
+
+    def _open_state(self) -> StateFile:
+        return StateFile(self._queue)
 
     def _reconciler(self, file: StateFile) -> Reconciler:
         queue, sink, warn = self._queue, self._sink, self._warn
@@ -348,12 +358,12 @@ class Forwarder:
         Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
         """
         resent, unreported = self.resent, file.state.unreported
-        reconciler.connect()
-        self._reached = True
-        if not self._writes_failing:
-            self._note_success()
         try:
-            for batch in _batches(reconciler.missing_records(), self._batch, self._batch_bytes):
+            reconciler.connect()
+            self._reached = True
+            if not self._writes_failing:
+                self._note_success()
+            for batch in _batches(self._missing(reconciler), self._batch, self._batch_bytes):
                 while batch:
                     accepted = self._write(reconciler, batch)
                     self.resent += accepted
@@ -362,10 +372,14 @@ class Forwarder:
         finally:
             self.lost = lost_before + file.state.unreported
             if file.state.unreported > unreported:
-                reconciler.report_loss(file.state.unreported - unreported)
+                reconciler.report_loss(file.state.unreported - unreported, self._offset_is_exact)
+            self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
                 text = count(self.resent - resent, "record", "were")
                 self._warn(f"{self._sink.name}: {text} lost by the sink and sent again")
+
+    def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
+        return reconciler.missing_records()
 
 
 def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:

@@ -60,6 +60,24 @@ def newest_settled(queue: Queue[Any]) -> Position:
     return newest
 
 
+def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
+    """Return SUMMARY spans that cover every item in (after, until].
+
+    Recovery skips many sequence numbers when it begins an epoch. The spans omit each such range
+    that a remaining segment records.
+    """
+    spans: list[Span] = []
+    everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
+    for roll in read_rolls(Path(queue.path)):
+        if 0 < roll.previous_seq < roll.base_seq and offset_of(after)[1] < roll.base_seq:
+            if offset_of(until)[1] < roll.previous_seq:
+                break
+            if offset_of(after)[1] < roll.previous_seq - 1:
+                spans += everything.clip(after, position_of((roll.epoch, roll.previous_seq - 1)))
+            after = position_of((roll.epoch, roll.base_seq - 1))
+    return spans + everything.clip(after, until)
+
+
 def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterator[Record]:
     """Yield the records that the sink has lost and that the queue's files still contain.
 
@@ -99,9 +117,8 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     recorded = ledger.spans[-1].last if ledger.spans else 0
     unconfirmed = ledger.between(ledger.confirmed, recorded)
     spans = [span._replace(kind=Kind.PRESUMED) for span in unconfirmed]
-    if (unrecorded := state.seq - max(state.since, offset_of(recorded)[1])) > 0:
-        first = max(recorded, state.since) + 1
-        spans += Span(first, ledger.confirmed, unrecorded, Kind.SUMMARY).clip(0, ledger.confirmed)
+    if state.seq > max(state.since, offset_of(recorded)[1]):
+        spans += possibly_sent(queue, max(recorded, state.since), ledger.confirmed)
 
     epoch, last_seq = state.offered
     limit = position_of(state.offered)

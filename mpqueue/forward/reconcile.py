@@ -11,9 +11,9 @@ forwarder acts on it:
   not resent, it counts them as lost, because the batch moves the sink offset past them.
 - After each write, it records the confirmation. Only then may the items be acked.
 
-A position is an offset (epoch and sequence number) packed into one integer. The base is the range
-of earliest records that the sink does not store under this queue's UUID. Either they were sent by
-the original queue from whose backup this one was restored, or the operator chose to skip them. A
+A position is an offset (epoch and sequence number) packed into one integer. A base is a range of
+early records that the sink does not store under this queue's UUID. Either they were sent by a queue
+from which this one descends through backups, or the operator chose to skip them. A
 receipt is the position that the sink itself assigned to a record.
 """
 
@@ -30,10 +30,11 @@ from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import (
     Base,
+    Bases,
     Change,
-    Kind,
     Position,
-    Span,
+    check_bases,
+    end_of,
     offset_of,
     position_of,
     spans_of,
@@ -63,27 +64,31 @@ class Probe(NamedTuple):
     """What a connection has found out about a sink."""
 
     state: State
-    base: Base
+    bases: Bases
+    """The bases, without the records that the sink has lost."""
     last: Offset | None
     """The offset of the sink's last record under this queue's UUID."""
-    base_stored: Position
-    """The position up to which the sink still has the records of the base."""
+    gaps: list[tuple[Position, Position]]
+    """The ranges (after, until] of the records that the sink has lost from the bases."""
     unrecorded: Position
     """The position up to which acked items must be resent although the ledger lacks them."""
 
     @property
     def position(self) -> Position:
         """The position after which sending resumes."""
-        return position_of(self.last) or self.base_stored
+        return position_of(self.last) or end_of(self.bases)
 
     @property
-    def overtaken(self) -> tuple[Position, Position]:
-        """The range (after, until] of positions in the base whose records are permanently lost.
+    def overtaken(self) -> list[tuple[Position, Position]]:
+        """The gaps whose records cannot be resent, because the sink already stores later ones."""
+        end = self.position
+        return [(after, min(until, end)) for after, until in self.gaps if after < end]
 
-        These records cannot be resent, because the sink already stores later ones. If no record was
-        lost in this way, the range is empty.
-        """
-        return self.base_stored, min(self.base.position, self.position)
+
+def address_of(sink: Sink) -> str:
+    """Return the value that identifies a sink in the state file."""
+    destination = getattr(sink, "address", sink.name)
+    return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
 
 
 class Reconciler:
@@ -112,6 +117,8 @@ class Reconciler:
         # The highest offset that this run can send without syncing the state file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
+        self.exact = not file.state.unreported
+        """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.ledger = file.ledger
         if file.corrupt:
             warn(f"{queue.path}: the `forward` file is corrupt, so the ledger is lost")
@@ -132,20 +139,23 @@ class Reconciler:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
-        state, base = self._destination()
-        base_stored = base.position
-        if base.uuid:
+        state, saved = self._destination()
+
+        def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
             inherited = state._replace(epoch=epoch, seq=seq, receipt=base.receipt)
-            base_stored = min(base_stored, position_of(self._open(base.uuid, inherited)))
-        has_sent = position_of(state.offset) > base.position
+            return position_of(self._open(base.uuid, inherited))
+
+        bases, gaps = check_bases(saved, offset_under)
+        has_sent = position_of(state.offset) > end_of(saved)
         last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
         if last is not None:
             self._validate(last, explained=self._explains(last, state))
-            if not base.uuid and position_of(last) <= base.position:
+            if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The sink has records that were skipped, so it is a sink that this queue used
                 # earlier. The decision to skip them no longer applies.
-                base, base_stored = Base(), 0
+                bases, gaps = check_bases(_without_skips(saved), offset_under)
+                last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
         unrecorded = 0
         if not self._file.state.sink and self._acked != "skip":
             settled = history.newest_settled(self._queue)
@@ -156,47 +166,49 @@ class Reconciler:
                     "is corrupt)"
                 )
                 unrecorded = settled
-        return Probe(state, base, last, base_stored, unrecorded)
+        return Probe(state, bases, last, gaps, unrecorded)
 
-    def _destination(self) -> tuple[State, Base]:
-        """Return the state and the base that apply to this address, name and UUID.
+    def _destination(self) -> tuple[State, Bases]:
+        """Return the state and the bases that apply to this address, name and UUID.
 
         If the address or the name has changed, this opens the sink to look for the queue's records.
         If it has none although records were confirmed earlier, `acked` decides whether they are
         resent or skipped, and SinkRefused is raised if `acked` is None.
         """
-        before, base, confirmed = self._file.state, self._file.base, self.ledger.confirmed
+        before, bases, confirmed = self._file.state, self._file.bases, self.ledger.confirmed
         name = self._name or before.name or name_of(self._queue.path)
-        destination = getattr(self._sink, "address", self._sink.name)
-        address = f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
+        address = address_of(self._sink)
         state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
         if not confirmed:
-            return state, Base()
+            return state, ()
         if before.origin < state.origin:
             # A restored backup has a new UUID. Its earlier records are under the original's UUID.
             state = state._replace(receipt=-1)
-            if confirmed > base.position:
+            if confirmed > end_of(bases):
                 uuids = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
-                base = Base(confirmed, next(uuids), before.receipt)
+                bases += (Base(confirmed, next(uuids), before.receipt),)
         if (before.sink, before.name) == (address, name):
-            return state, base
+            return state, bases
 
         # Receipts and the decision to skip items are valid only for the previous destination.
         state = state._replace(receipt=-1)
-        base = base._replace(receipt=-1) if base.uuid else Base()
-        for uuid in filter(None, (self._queue.uuid, base.uuid)):
+        bases = tuple(base._replace(receipt=-1) for base in _without_skips(bases))
+        for uuid in (self._queue.uuid, *(base.uuid for base in bases)):
             if self._open(uuid, _unconfirmed(state)) is not None:
-                return state, base
+                return state, bases
         self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
         )
         if self._acked == "resend":
-            return state, Base()
+            return state, ()
         skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
         state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
-        return state, Base(position_of(state.offset))
+        if not (skipped := position_of(state.offset)):
+            return state, ()
+        # Keep the earlier bases, because they apply again if the queue returns to their sink.
+        return state, (*(base for base in bases if base.position <= skipped), Base(skipped))
 
     def _require_choice(self, problem: str) -> None:
         if self._acked is None:
@@ -208,20 +220,22 @@ class Reconciler:
 
     def count_missing(self, found: Probe) -> int:
         """Return an upper bound on the number of acked items that a probed sink lacks."""
-        ranges = found.overtaken, (found.position, position_of(found.state.offset))
-        unrecorded = max(0, offset_of(found.unrecorded)[1] - offset_of(found.position)[1])
-        return unrecorded + sum(self.ledger.write_off_between(*each).lost for each in ranges)
+        ranges = [*found.overtaken, (found.position, position_of(found.state.offset))]
+        unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
+        return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
     def connect(self) -> None:
         """Open the sink, and durably record its offset.
 
         If the sink is unavailable or refused, the saved state is unchanged. Lost records of the
-        base that cannot be resent are counted as lost, or raise SinkLost if `strict` is set.
+        bases that cannot be resent are counted as lost, or raise SinkLost if `strict` is set.
         """
         found = self.probe()
         ledger, file = self.ledger, self._file
-        state, base, position = found.state, found.base, found.position
-        overtaken = ledger.write_off_between(*found.overtaken)
+        state, position = found.state, found.position
+        overtaken = ledger.write_off_ranges(found.overtaken)
+        if (file.state.sink, file.state.name) != (state.sink, state.name):
+            overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
         if overtaken.lost and self._strict:
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
         foreign = found.last is not None and not self._explains(found.last, state)
@@ -233,12 +247,9 @@ class Reconciler:
         for until in (position if foreign else 0, found.unrecorded):
             if until > ledger.confirmed:
                 after = ledger.confirmed
-                unknown = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
-                file.apply(Change(after, until, unknown.clip(after, until)))
+                file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
-        if found.base_stored < base.position:
-            base = Base(found.base_stored, base.uuid, -1) if found.base_stored else Base()
-        file.rebase(base)
+        file.rebase(found.bases)
         # If the sink has lost the confirmed record, save a receipt of -1 now. Later writes by other
         # clients could make the loss undetectable.
         file.state = state._replace(receipt=-1) if position < ledger.confirmed else state
@@ -250,7 +261,7 @@ class Reconciler:
 
     def is_current(self, last: Offset | None) -> bool:
         """Return whether a sink offset is the one that the ledger expects."""
-        return (position_of(last) or self._file.base.position) == self.ledger.sink
+        return (position_of(last) or end_of(self._file.bases)) == self.ledger.sink
 
     def _open(self, uuid: str, state: State) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset."""
@@ -391,9 +402,13 @@ class Reconciler:
             self._apply(self.ledger.write_off())
             self.confirm(offset_of(self.ledger.sink))
 
-    def report_loss(self, lost: int) -> None:
-        """Warn that `lost` records were counted as lost since the previous warning."""
-        self._warn(self._describe_loss(lost, self._exact))
+    def report_loss(self, lost: int, exact: bool) -> None:
+        """Warn that `lost` records were counted as lost since the previous warning.
+
+        `exact` is False if the sink offset may be lower than the sink's last record.
+        """
+        self.exact &= exact
+        self._warn(self._describe_loss(lost, self._exact and exact))
         self._exact = True
 
     def _apply(self, change: Change) -> None:
@@ -403,6 +418,7 @@ class Reconciler:
         file.apply(change)
         if change.lost:
             self._exact &= change.exact
+            self.exact &= change.exact
             state, (epoch, seq) = file.state, offset_of(self.ledger.confirmed)
             lost, unreported = state.lost + change.lost, state.unreported + change.lost
             # Reset `offered`, the offset of the last item that may have been sent. After a power
@@ -423,3 +439,7 @@ class Reconciler:
 
 def _unconfirmed(state: State) -> State:
     return state._replace(epoch=0, seq=0, receipt=0)
+
+
+def _without_skips(bases: Bases) -> Bases:
+    return tuple(base for base in bases if base.uuid)

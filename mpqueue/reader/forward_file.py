@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from mpqueue._model.ledger import Base, Change, Span
+from mpqueue._model.ledger import Base, Bases, Change, Span
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
@@ -100,16 +100,17 @@ def journal_line(text: bytes) -> bytes:
     return b"%016x %b\n" % (xxh64(text), text)
 
 
-def parse_journal(journal: bytes) -> tuple[list[Base | Change], int]:
+def parse_journal(journal: bytes) -> tuple[list[Bases | Change], int]:
     """Return the entries before the first invalid one, and their total length in bytes."""
-    entries: list[Base | Change] = []
+    entries: list[Bases | Change] = []
     length = 0
     for line in journal.splitlines(keepends=True):
         if line != journal_line(line[17:-1]):
             break
         entry = json.loads(line[17:])
         if isinstance(entry, dict):
-            entries.append(Base(**entry))
+            earlier = [Base(*base) for base in entry.pop("earlier", ())]
+            entries.append((*earlier, Base(**entry)) if entry["position"] else ())
         else:
             after, until, spans = entry
             entries.append(Change(after, until, [Span(*span) for span in spans]))

@@ -161,9 +161,10 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     finally:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
         if any(counts) or not failed:
+            lost = forwarder.lost if forwarder.lost_is_exact else f"at most {forwarder.lost}"
             output.report(
                 f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
-                f"{forwarder.lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
+                f"{lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
             )
     if forwarder.loss_events or forwarder.lost:
         return exit_codes.CORRUPT

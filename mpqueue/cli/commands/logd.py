@@ -1,7 +1,7 @@
 """`mpqueue logd`: write queued log records to a rotating file, each exactly once.
 
-The records usually come from `mpqueue.logging.QueueHandler`. See `mpqueue._sinks.rotating_file` for
-crash recovery.
+The records usually come from `mpqueue.logging.QueueHandler`. See `mpqueue.forward.log_writer` and
+`mpqueue._sinks.rotating_file` for crash recovery.
 """
 
 from __future__ import annotations
@@ -14,16 +14,12 @@ import signal
 from collections.abc import Callable, Iterator
 
 import mpqueue
-from mpqueue import reader
-from mpqueue._sinks.offsets import Offsets, Sequencer
-from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
-from mpqueue.exceptions import CodecError, Corrupt, Sealed
+from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
 
 BATCH = 1024
-BATCH_BYTES = 8 << 20
 DEFAULT_FORMAT = "%(asctime)s %(levelname)s %(name)s[%(process)s] %(message)s"
 _ESCAPES = str.maketrans({"\\": "\\\\", "\n": "\\n", "\r": "\\r"})
 
@@ -77,51 +73,37 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError(f"--file {args.file} is not a regular file")
     line = _line_formatter(args)
     notifier = Notifier()
-    code = exit_codes.OK
-    with (
-        _ignore_sighup(),
-        _open(args.path, args.key_file) as queue,
-        queue.consumer(wait=args.wait) as consumer,
-    ):
+    ready = False
+
+    def alive() -> None:
+        nonlocal ready
+        if not ready:
+            notifier.notify("READY=1")
+            ready = True
+        notifier.heartbeat()
+
+    with _ignore_sighup(), _open(args.path, args.key_file) as queue:
+        file = LogFile(
+            os.path.abspath(args.file),
+            queue.uuid,
+            synced=queue.options.durability in ("sync", "group"),
+            max_bytes=args.max_bytes,
+            backups=args.backups,
+            private=args.key_file is not None,
+            on_warning=output.report,
+        )
+        writer = LogWriter(queue, file, line, batch=BATCH, wait=args.wait, on_warning=output.report)
         try:
-            file = RotatingFile(
-                args.file,
-                queue.uuid,
-                synced=queue.options.durability in ("sync", "group"),
-                max_bytes=args.max_bytes,
-                backups=args.backups,
-                private=args.key_file is not None,
-                on_warning=output.report,
-            )
+            writer.run(once=args.until_empty, heartbeat=alive, interval=notifier.interval)
         except BlockingIOError as error:
             output.report(str(error))
             return exit_codes.BUSY
-        offsets = Offsets(queue)
-        with file:
-            sequencer = Sequencer(consumer, offsets, output.report)
-            if _last_written_is_unacked(queue, file):
-                sequencer.resume_after(file.position)
-            else:
-                file.forget_position()
-            notifier.notify("READY=1")
-            timeout = 0.0 if args.until_empty else notifier.interval
-            while True:
-                notifier.heartbeat()
-                try:
-                    items = consumer.reserve_many(BATCH, max_bytes=BATCH_BYTES, timeout=timeout)
-                except Sealed:
-                    return code
-                except Corrupt as error:
-                    # The consumer has skipped the corrupt data.
-                    code = exit_codes.CORRUPT
-                    output.report(str(error))
-                    continue
-                if not items:
-                    if args.until_empty and not sequencer.await_postponed():
-                        return code
-                    continue
-                if not _write(consumer, items, sequencer, offsets, file, line):
-                    code = code or exit_codes.UNDECODABLE
+        except exit_codes.Terminated:
+            if not writer.lost:  # A service manager would treat status 143 as a success.
+                raise
+    if writer.loss_events or writer.lost:
+        return exit_codes.CORRUPT
+    return exit_codes.UNDECODABLE if writer.undecodable else exit_codes.OK
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:
@@ -134,67 +116,6 @@ def _open(path: str, keys: str | None) -> mpqueue.Queue:
     if keys is not None or codec in ("bytes", "json") or key_file.is_encrypted(codec):
         return key_file.open_queue(path, keys)
     return mpqueue.Queue(path, create=False)
-
-
-def _last_written_is_unacked(queue: mpqueue.Queue, file: RotatingFile) -> bool:
-    """Return whether the last item written to the log file is still unacked in the queue.
-
-    Items are acked in order. If the last written item is no longer unacked, no written item can be
-    redelivered, so there is nothing to skip. The caller must then discard `file.position`, which
-    identifies that item. It may come from a copy of the queue, or from before the queue's files
-    were rolled back, and would then cause new items to be skipped.
-    """
-    if file.position is None:
-        return False
-    with reader.inspect(queue.path) as view:
-        for found in view.items(file.position[1]):
-            return (found.epoch, found.seq, found.enqueued_at) == (*file.position, file.enqueued_at)
-    return False
-
-
-def _write(
-    consumer: mpqueue.Consumer,
-    reserved: list[mpqueue.Item],
-    sequencer: Sequencer,
-    offsets: Offsets,
-    file: RotatingFile,
-    line: Callable[[mpqueue.Item], bytes],
-) -> bool:
-    """Append the items that the file does not contain yet, in order, and ack them.
-
-    Items that the file already contains are only acked. Items that `sequencer` moves or postpones
-    are written when they are delivered again. After an error, the items return to the queue without
-    counting an attempt.
-
-    Return False if an item could not be decoded. Such an item is dead-lettered, or stays queued if
-    there is no space for that.
-    """
-    try:
-        items = sequencer.in_order(reserved)
-        entries, times, done = [], {}, []
-        for item in items:
-            position = offsets.of(item)
-            try:
-                # Decode the item before checking its position. If later items were written ahead of
-                # an undecodable one, contains() is true for it although it was never written.
-                text = line(item)
-                if not file.contains(position):
-                    entries.append((position, text))
-                    times[position] = item.enqueued_at
-                done.append(item)
-            except CodecError:
-                moved = sequencer.reject(item, "cannot be decoded")
-                outcome = "was dead-lettered" if moved else "stays queued"
-                output.report(f"item {item.id} cannot be decoded and {outcome}")
-        file.write(entries, times)
-        consumer.ack_many(done)
-    except BaseException:
-        # Release the items, so that a write error such as a full disk does not count toward
-        # max_attempts.
-        for item in reserved:
-            item._unreserve()
-        raise
-    return len(done) == len(items)
 
 
 @contextlib.contextmanager

@@ -2,7 +2,7 @@
 
 Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
 rollbacks, outages, kills, power cuts, restored backups, option changes, changes of the address or
-name, and the loss of the state file.
+name, and the loss of the state file. A second model runs the writer of `mpqueue logd` on a real file.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import shutil
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
@@ -34,6 +35,7 @@ from mpqueue.forward import (
     SinkUnavailable,
     Source,
 )
+from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.reader import forward_file
 
 SMALL = {"segment_size": 1 << 16}
@@ -42,6 +44,7 @@ OPTIONS = [SMALL, {}, *RETAINED, {**SMALL, "max_segments": 8, "retain": 3600}]
 CHANGES = [{"retain": 0}, {"retain": 3600}, {"keep_segments": 0}, {"max_attempts": 2}]
 LABEL = 8  # Each body begins with its kind and a unique number.
 DELAYS = {"due": 1e-6, "far": 3600}
+BOOTS = itertools.count()
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # Power cuts are simulated.
 
 
@@ -59,6 +62,7 @@ class Broker:
         self.streams: dict[tuple[int, str, str], list[Record]] = {}
         self.stream: list[Record] = []
         self.removed: set[bytes] = set()
+        self.removals = 0
         self.trimmed: set[tuple[int, int]] = set()
         self.limit = 1 << 30
 
@@ -93,6 +97,7 @@ class Broker:
         for _ in range(records):
             if self.stream and self.end() not in self.trimmed:
                 self.removed.add(self.stream.pop().body)
+                self.removals += 1
 
 
 class World:
@@ -106,7 +111,8 @@ class World:
         self.accepted: list[bytes] = []
         self.consumed: set[bytes] = set()
         self.name = "orders"
-        self.lost = 0
+        self.lost = self.exactly_lost = 0
+        self.lineage: list[list[Record]] = []  # The streams of the queues that were backed up.
         self.retained = options in RETAINED
         self.exact = True  # False once an event has made duplicates legitimate.
         self.redriven = False
@@ -169,6 +175,11 @@ class World:
             self.exact = False
         assert not self.exact or not any("at most" in text for text in warnings)
         self.lost += forwarder.lost
+        self.exactly_lost += forwarder.lost * forwarder.lost_is_exact
+        if len(self.used) == 1:
+            assert self.exactly_lost <= self.broker.removals, "an upper bound was reported as exact"
+        if self.retained:
+            assert forwarder.lost <= 2 * len(self.accepted), "unused sequence numbers were counted"
         return False
 
     def power_cut(self, step: int, batch: int, kept: str, undo_acks: bool, records: int) -> None:
@@ -191,7 +202,7 @@ class World:
 
     def reboot(self) -> None:
         self.queue.close()
-        (self.paths[-1] / "control").unlink()
+        os.environ["MPQ_BOOT_ID"] = f"boot {next(BOOTS)}"
         self.queue = mpqueue.Queue(self.paths[-1])
 
     def roll_back(self, records: int) -> None:
@@ -298,6 +309,7 @@ class World:
         self.consume(outcomes)
         self.forward({})
         self.consumed = consumed
+        self.lineage.append(self.broker.stream)
         self.queue.close()
         self.paths.append(copy)
         self.queue = mpqueue.Queue(copy)
@@ -307,19 +319,30 @@ class World:
             self.broker.roll_back(records)
         self.settle()
 
-    def rerun_restored(self, runs: int, records: int) -> None:
-        """Lose the original's records only after the restored queue has been forwarded."""
+    def rerun_restored(self, restores: int, runs: int, which: int, records: int) -> None:
+        """Lose records of earlier queues only after the restored queue has been forwarded.
+
+        The bits of `which` select the streams, beginning with that of the newest queue.
+        """
         self.settle()
-        original = self.broker.stream
-        self.restore([], 0)
-        for _ in range(runs):
-            self.put(["now"], 10)
-            self.settle()
-        own, self.broker.stream = self.broker.stream, original
-        self.broker.roll_back(records)
+        for _ in range(restores):
+            self.restore([], 0)
+            for _ in range(runs):
+                self.put(["now"], 10)
+                self.settle()
+        own = self.broker.stream
+        for number, stream in enumerate([own, *reversed(self.lineage)]):
+            self.broker.stream = stream
+            self.broker.roll_back(records * (which >> number & 1))
         self.broker.stream = own
-        self.broker.roll_back(records)
         self.settle()
+
+    def reboot_and(self, name: str, *arguments: Any) -> None:
+        """Apply an event to a queue that has forwarded items of two epochs."""
+        self.settle()
+        self.reboot()
+        self.put(["now"] * 3, 10)
+        getattr(self, name)(*arguments)
 
     def settle_origin(self) -> None:
         state = forward_file.read(self.paths[-1], self.queue._files_uuid)
@@ -356,7 +379,7 @@ class World:
 
 
 @contextlib.contextmanager
-def simulation(options: dict[str, Any]) -> Iterator[World]:
+def simulation(options: dict[str, Any], kind: type[World] = World) -> Iterator[World]:
     save, sync = StateFile.save, StateFile.sync
 
     def save_and_step(file: StateFile, state: forward_file.State) -> None:
@@ -371,9 +394,10 @@ def simulation(options: dict[str, Any]) -> Iterator[World]:
         tempfile.TemporaryDirectory(dir=MEMORY) as directory,
         mock.patch.multiple(StateFile, save=save_and_step, sync=sync_and_copy),
         mock.patch.multiple(forward_state, SYNC_S=3600, _REWRITE_BYTES=2000),
+        mock.patch.dict(os.environ),
         mock.patch.object(Backoff, "next", return_value=0),
     ):
-        world = World(Path(directory), options)
+        world = kind(Path(directory), options)
         try:
             yield world
         finally:
@@ -422,7 +446,8 @@ OTHER = st.one_of(
     event("respell", RECORDS),
     event("detour", st.booleans(), st.integers(0, 3), RECORDS),
     event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
-    event("rerun_restored", st.integers(0, 3), RECORDS),
+    event("rerun_restored", st.integers(1, 2), st.integers(0, 2), st.integers(1, 7), RECORDS),
+    event("reboot_and", st.just("lose_state"), st.none(), RECORDS),
     event("restore", OUTCOMES, st.just(0) | RECORDS),
 )
 ROUND = st.tuples(
@@ -457,9 +482,10 @@ def test_every_item_is_accounted_for(examples: int) -> None:
         ("detour", False, 3),
         ("detour", True, 0),
         ("lose_state", None),
-        ("lose_state", b"corrupt"),
-        ("rerun_restored", 2),
-        ("rerun_restored", 7),
+        ("reboot_and", "lose_state", b"corrupt"),
+        ("reboot_and", "rerun_restored", 1, 7, 0b11),
+        ("rerun_restored", 2, 1, 0b100),
+        ("rerun_restored", 2, 1, 0b011),
     ],
     ids=str,
 )
@@ -492,3 +518,76 @@ def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records:
         world.power_cut(20, 1, kept, undo_acks=False, records=records)
         world.verify()
         assert ([record.body for record in world.broker.stream], world.lost) == (world.accepted, 0)
+
+
+class LogWorld(World):
+    """A queue that retains its items and the file to which logd writes them."""
+
+    @property
+    def log(self) -> Path:
+        return self.directory / "log"
+
+    def write(self, kill_at: int = 0) -> None:
+        self.faults, self.steps = {kill_at: "kill"}, 0
+        file = LogFile(str(self.log), self.queue.uuid, synced=False)
+        writer = LogWriter(self.queue, file, lambda item: item.value + b"\n", batch=3)
+        try:
+            writer.run(once=True)
+        except Killed:
+            self.state_file.write_bytes(self.at_kill)
+        assert not writer.lost
+
+    def shorten(self, size: int, replace: bool) -> None:
+        """Truncate the file or replace it with an older copy. Its first line remains."""
+        self.write()
+        text = self.log.read_bytes()
+        self.exact &= size % (LABEL + 1) == 0  # A torn line is later counted as a record.
+        if replace:
+            self.log.unlink()
+        self.log.write_bytes(text[: LABEL + 1 + size])
+
+    def rotate(self) -> None:
+        self.write()
+        self.consumed.update(self.log.read_bytes().split())
+        self.log.write_bytes(b"")
+
+    def use_copy(self, size: int, kill_at: int) -> None:
+        """Switch to a copy of the queue after the original has written lines that were lost."""
+        self.put(["now"] * 3, 0)
+        self.queue.close()
+        copy = shutil.copytree(self.paths[-1], self.directory / f"copy{len(self.paths)}")
+        self.queue = mpqueue.Queue(self.paths[-1])
+        self.write()
+        os.truncate(self.log, max(0, self.log.stat().st_size - size))
+        self.queue.close()
+        self.paths.append(copy)
+        self.queue = mpqueue.Queue(copy)
+        self.exact = False
+        self.write(kill_at)
+
+    def verify(self) -> None:
+        self.write()
+        lines = [line for line in self.log.read_bytes().split() if len(line) == LABEL]
+        assert {*lines, *self.consumed} == set(self.accepted)
+        assert not self.exact or len(lines) == len(set(lines))
+
+
+LOG_EVENT = st.one_of(
+    event("write", st.integers(1, 6)),
+    event("shorten", st.sampled_from([0, 4, 9, 27]), st.booleans()),
+    event("use_copy", st.sampled_from([9, 13, 27]), st.integers(0, 3)),
+    event("rotate"),
+    event("reboot"),
+)
+
+
+@settings(max_examples=15, phases=[Phase.explicit, Phase.generate])
+@given(st.lists(LOG_EVENT, min_size=2, max_size=4))
+@example([("use_copy", 27, 2)])
+@example([("shorten", 9, True)])
+def test_logd_writes_every_item(events: list[tuple[Any, ...]]) -> None:
+    with simulation({**SMALL, "retain": 3600}, LogWorld) as world:
+        for name, *arguments in events:
+            world.put(["now"] * 4, 0)
+            getattr(world, name)(*arguments)
+        world.verify()

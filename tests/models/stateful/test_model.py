@@ -34,7 +34,6 @@ import mpqueue
 from machine import FEW, MANY, Machine
 from model import GAP, IN_FLIGHT, READY
 from mpqueue._core import semaphore
-from mpqueue.reader import control as reader_control
 from peer import body_of
 
 SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", "30"))
@@ -328,7 +327,6 @@ def rounds(first: int) -> Iterator[int]:
 @pytest.mark.timeout(600)
 def test_queue_matches_the_model(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
-    monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     profile = settings(
         max_examples=EXAMPLES,
         stateful_step_count=STEPS,

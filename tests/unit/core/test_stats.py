@@ -24,7 +24,6 @@ import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue._core import semaphore
 from mpqueue._model import layout
-from mpqueue.reader import control as reader_control
 from mpqueue.reader import verify
 from mpqueue.reader.stats import read_members
 
@@ -288,7 +287,6 @@ def test_counters_survive_reclamation_reopen_and_reboot(
     open_queue: OpenQueue, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
-    monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue(segment_size=SEGMENT, durability="none")
     epoch, last, freed = q.stats().epoch, _counters(q.stats()), 0
     for number in range(12):
@@ -560,7 +558,6 @@ def test_lost_segments_are_counted(
 ) -> None:
     """Two adjacent missing files are each counted once, and the count survives a reboot."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
-    monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue(segment_size=SEGMENT, keep_segments=0)
     for _ in range(70):
         q.put(b"x" * 4000)

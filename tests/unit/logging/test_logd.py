@@ -21,6 +21,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -344,8 +345,6 @@ def test_logd_survives_external_rotation_with_sighup(
 
 def test_items_written_before_a_reboot_are_not_repeated(spool: Path, tmp_path: Path) -> None:
     """Simulate a crash between saving the sink offset and the ack, then a reboot (a new epoch)."""
-    from mpqueue._sinks.offsets import Offsets
-    from mpqueue._sinks.rotating_file import RotatingFile
 
     def log(*messages: str) -> None:
         handler = QueueHandler(spool, segment_size=1 << 20)
@@ -356,13 +355,12 @@ def test_items_written_before_a_reboot_are_not_repeated(spool: Path, tmp_path: P
         handler.close()
 
     file = tmp_path / "out"
-    log("0", "1", "2", "3", "4")
-    with mpqueue.Queue(spool) as q, q.consumer() as consumer:
-        items = consumer.reserve_many(3)
-        offsets = Offsets(q)
-        with RotatingFile(file, q.uuid, synced=True) as output:
-            times = {offsets.of(item): item.enqueued_at for item in items}
-            output.write([(mark, b"%d\n" % n) for n, mark in enumerate(times)], times)
+    log("0", "1", "2")
+    crash = mock.patch("mpqueue.forward.reconcile.Reconciler.confirm", side_effect=OSError("crash"))
+    with crash:
+        assert _run(spool, file, "--format", "%(message)s") == exit_codes.IO_ERROR
+    assert list(_lines(file)) == list("012")
+    log("3", "4")
     (spool / "control").unlink()
     log("5", "6")
     with mpqueue.inspect(spool) as view:
@@ -413,6 +411,33 @@ def test_items_put_after_a_rollback_are_written(spool: Path, tmp_path: Path) -> 
         assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
         roll_back(tmp_path / "old", spool)
     assert list(_lines(tmp_path / "out")) == ["before", "after"]
+
+
+def test_a_new_or_reused_file_receives_only_the_queued_items(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path
+) -> None:
+    q = open_queue()
+    q.put(b"taken by another consumer")
+    with q.consumer() as consumer:
+        consumer.take()
+    for number, name in enumerate("abaaa"):
+        q.put(b"%d" % number)
+        if number > 2:  # Earlier versions did not create the `forward` file.
+            (spool / "forward" if number == 3 else tmp_path / "a.mark").unlink()
+        assert _run(spool, tmp_path / name, "--raw") == exit_codes.OK
+    assert [list(_lines(tmp_path / name)) for name in "ab"] == [list("0234"), ["1"]]
+
+
+def test_lost_lines_that_cannot_be_rewritten_are_reported(
+    spool: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"0", b"1", b"2"])
+    assert _run(spool, tmp_path / "out", "--raw") == exit_codes.OK
+    (spool / "control").unlink()  # Without `retain`, recovery deletes the acked items.
+    os.truncate(tmp_path / "out", 2)
+    assert _run(spool, tmp_path / "out", "--raw") == exit_codes.CORRUPT
+    assert "lost at most 2 records" in capsys.readouterr().err
 
 
 def test_a_full_disk_uses_no_attempts(

@@ -28,7 +28,6 @@ import mpqueue
 from conftest import OpenQueue
 from mpqueue import metrics, reader
 from mpqueue._model import layout
-from mpqueue.reader import control as reader_control
 from mpqueue.reader.stats import read_members, read_stats
 
 Key = tuple[str, tuple[tuple[str, str], ...]]
@@ -394,7 +393,6 @@ def test_saved_counters_are_exported_after_a_reboot(
 ) -> None:
     """The scrape must not recover the queue or export stale gauges."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
-    monkeypatch.setattr(reader_control, "boot_id", lambda: os.environ["MPQ_BOOT_ID"])
     q = open_queue()
     q.put_many([b"x"] * 10)
     with q.consumer() as c:
