@@ -63,14 +63,20 @@ class LogFile:
         if position >= ledger.confirmed:
             return ledger.kind_at(position) is not None
         # If the queue has used another destination since, the file has not lost the later records.
-        same_file = self.state.state.sink == address_of(self)
-        return same_file and position > 0 and bool(ledger.between(position - 1, position + 1))
+        return self._same_file and position > 0 and bool(ledger.between(position - 1, position + 1))
+
+    @property
+    def _same_file(self) -> bool:
+        return self.state.state.sink == address_of(self)
 
     def _rewind(self, last: Offset, lines: int) -> Offset:
-        if not self._is_own(position_of(last)):
+        if not self._same_file:
             return last
+        ledger, position = self.state.ledger, position_of(last)
+        if not self._is_own(position):  # A copy of the queue wrote some of the lost lines.
+            position = ledger.confirmed
         # Each record has at least one line, so no more than `lines` records were lost.
-        return offset_of(self.state.ledger.rewind(position_of(last), lines))
+        return offset_of(ledger.rewind(position, lines))
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""

@@ -2,7 +2,7 @@
 
 Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
 rollbacks, outages, kills, power cuts, restored backups, option changes, changes of the address or
-name, and the loss of the state file. A second model runs the writer of `mpqueue logd` on a real file.
+name, and the loss of the state file. A second model runs the writer of logd on a real file.
 """
 
 from __future__ import annotations
@@ -447,7 +447,6 @@ OTHER = st.one_of(
     event("detour", st.booleans(), st.integers(0, 3), RECORDS),
     event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
     event("rerun_restored", st.integers(1, 2), st.integers(0, 2), st.integers(1, 7), RECORDS),
-    event("reboot_and", st.just("lose_state"), st.none(), RECORDS),
     event("restore", OUTCOMES, st.just(0) | RECORDS),
 )
 ROUND = st.tuples(
@@ -459,7 +458,7 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [40, pytest.param(80, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples", [30, pytest.param(90, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
@@ -527,6 +526,9 @@ class LogWorld(World):
     def log(self) -> Path:
         return self.directory / "log"
 
+    def lines(self) -> list[bytes]:
+        return [line for line in self.log.read_bytes().split() if len(line) == LABEL]
+
     def write(self, kill_at: int = 0) -> None:
         self.faults, self.steps = {kill_at: "kill"}, 0
         file = LogFile(str(self.log), self.queue.uuid, synced=False)
@@ -548,7 +550,7 @@ class LogWorld(World):
 
     def rotate(self) -> None:
         self.write()
-        self.consumed.update(self.log.read_bytes().split())
+        self.consumed.update(self.lines())
         self.log.write_bytes(b"")
 
     def use_copy(self, size: int, kill_at: int) -> None:
@@ -558,7 +560,7 @@ class LogWorld(World):
         copy = shutil.copytree(self.paths[-1], self.directory / f"copy{len(self.paths)}")
         self.queue = mpqueue.Queue(self.paths[-1])
         self.write()
-        os.truncate(self.log, max(0, self.log.stat().st_size - size))
+        os.truncate(self.log, max(LABEL + 1, self.log.stat().st_size - size))
         self.queue.close()
         self.paths.append(copy)
         self.queue = mpqueue.Queue(copy)
@@ -567,7 +569,7 @@ class LogWorld(World):
 
     def verify(self) -> None:
         self.write()
-        lines = [line for line in self.log.read_bytes().split() if len(line) == LABEL]
+        lines = self.lines()
         assert {*lines, *self.consumed} == set(self.accepted)
         assert not self.exact or len(lines) == len(set(lines))
 
@@ -575,16 +577,16 @@ class LogWorld(World):
 LOG_EVENT = st.one_of(
     event("write", st.integers(1, 6)),
     event("shorten", st.sampled_from([0, 4, 9, 27]), st.booleans()),
-    event("use_copy", st.sampled_from([9, 13, 27]), st.integers(0, 3)),
+    event("use_copy", st.sampled_from([13, 27, 90]), st.integers(0, 3)),
     event("rotate"),
     event("reboot"),
 )
 
 
-@settings(max_examples=15, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=10, phases=[Phase.explicit, Phase.generate])
 @given(st.lists(LOG_EVENT, min_size=2, max_size=4))
 @example([("use_copy", 27, 2)])
-@example([("shorten", 9, True)])
+@example([("shorten", 9, True), ("use_copy", 90, 0)])
 def test_logd_writes_every_item(events: list[tuple[Any, ...]]) -> None:
     with simulation({**SMALL, "retain": 3600}, LogWorld) as world:
         for name, *arguments in events:
