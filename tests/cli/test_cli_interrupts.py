@@ -260,6 +260,7 @@ def test_closed_stdin_or_stderr_is_handled(path: str, number: int) -> None:
     [["--file", "/dev/zero"], ["--lines"], ["--jsonl"], ["--frame", "u32"], ["--null"]],
     ids=lambda args: args[0],
 )
+@pytest.mark.exhaustive
 def test_infinite_input_uses_bounded_memory(tmp_path: Path, args: list[str]) -> None:
     """Input that exceeds max_item must be rejected without being read to the end."""
     path = str(tmp_path / "queue")

@@ -120,6 +120,7 @@ def test_sigkill_of_the_worker_kills_commands_and_redelivers_their_items(
     assert process.wait() == 0
 
 
+@pytest.mark.exhaustive
 def test_commands_starting_when_the_worker_is_killed_are_also_killed(rig: Rig) -> None:
     """The worker usually dies before it has registered the newest command with the reaper."""
     rig.q.put_many([b"x"] * 300)
@@ -157,6 +158,7 @@ def test_item_is_dead_lettered_if_the_worker_dies_during_its_last_attempt(
     assert rig.dead_letters() == [(b"x", "attempts", 1)]
 
 
+@pytest.mark.exhaustive
 def test_repeated_sigkill_loses_no_items(rig: Rig) -> None:
     rig.q.put_many([b"%d\n" % number for number in range(60)])
     for lines in (1, 15, 30):

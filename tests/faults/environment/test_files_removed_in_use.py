@@ -359,6 +359,7 @@ def test_process_survives_truncation_of_an_open_file(
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("garbage", ["zeros", "ones", "random", "random words"])
+@pytest.mark.exhaustive
 def test_process_survives_an_overwritten_control_file(
     tmp_path: Path, garbage: str, seed: int
 ) -> None:
@@ -478,6 +479,7 @@ for _ in range(2):
 
 
 @pytest.mark.parametrize("kind", ["segments", "control"])
+@pytest.mark.exhaustive
 def test_four_busy_processes_survive_truncation(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "spool"
     script = """

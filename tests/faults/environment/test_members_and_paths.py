@@ -48,6 +48,7 @@ def run_cli(*words: object) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.exhaustive
 def test_queue_works_with_more_processes_than_max_members(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     with (

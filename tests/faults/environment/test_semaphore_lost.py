@@ -104,6 +104,7 @@ def _check(bodies: list[bytes], count: int = PRODUCERS, items: int = ITEMS) -> N
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__.strip("_"))
+@pytest.mark.exhaustive
 def test_tampering_with_the_semaphore_loses_no_items(
     open_queue: OpenQueue, spool: Path, fault: Callable[[str], None]
 ) -> None:

@@ -110,6 +110,7 @@ def test_only_the_process_with_a_different_dev_shm_warns(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("others", ["live", "are gone"])
+@pytest.mark.exhaustive
 def test_recreated_semaphore_warns_only_while_other_members_are_alive(
     tmp_path: Path, others: str
 ) -> None:

@@ -73,6 +73,7 @@ def test_forwarding_preserves_order_bodies_and_headers(
     assert [record.headers for record in broker.stored(q.uuid)] == [headers] * 5 + [{}]
 
 
+@pytest.mark.exhaustive
 def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path
 ) -> None:
@@ -91,6 +92,7 @@ def test_forwarder_killed_between_write_and_ack_sends_no_duplicates(
     assert bodies(broker, q) == numbers(0, 45)
 
 
+@pytest.mark.exhaustive
 def test_forwarding_resumes_after_an_outage(
     broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
@@ -109,6 +111,7 @@ def test_forwarding_resumes_after_an_outage(
     assert bodies(broker, q) == numbers(0, 2000)
 
 
+@pytest.mark.exhaustive
 def test_forwarder_reconnects_to_a_stalled_server(
     broker: Broker, open_queue: OpenQueue, forward: Forward
 ) -> None:
@@ -316,6 +319,7 @@ def test_oversized_record_is_dead_lettered_without_blocking_others(
     assert [len(letter.body) for letter in q.dead] == [broker.too_large]
 
 
+@pytest.mark.exhaustive
 def test_full_broker_pauses_forwarding_without_counting_attempts(
     broker: Broker, open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce
 ) -> None:

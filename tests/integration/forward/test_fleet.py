@@ -25,6 +25,7 @@ def can_create_networks() -> bool:
 
 
 @pytest.mark.parametrize("arguments", [[], ["--network"]], ids=["names", "networks"])
+@pytest.mark.exhaustive
 def test_example_output_matches_the_documentation(arguments: list[str]) -> None:
     if arguments and not can_create_networks():
         pytest.skip("cannot create network namespaces (requires root and iproute2)")

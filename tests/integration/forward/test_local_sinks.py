@@ -54,6 +54,7 @@ def test_file_output_is_valid_input_for_put_jsonl(
         consumer.ack_many(items)
 
 
+@pytest.mark.exhaustive
 def test_file_receives_each_record_once_despite_kills_and_rotation(
     open_queue: OpenQueue, forward: Forward, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:

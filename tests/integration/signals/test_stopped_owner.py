@@ -139,6 +139,7 @@ def test_lock_timeout_names_the_stopped_owner(
         "q.put_many([b'now'], timeout=0, atomic=False)",
     ],
 )
+@pytest.mark.exhaustive
 def test_non_blocking_put_waits_briefly_for_a_slow_lock_owner(
     q: mpqueue.Queue,
     owner: subprocess.Popen[str],

@@ -236,6 +236,7 @@ signal.signal(signal.SIGUSR1, use)
 
 @pytest.mark.crash
 @pytest.mark.parametrize("number", ["SIGINT", "SIGTERM"])
+@pytest.mark.exhaustive
 def test_signals_under_load_lose_nothing(open_queue: OpenQueue, spool: Path, number: str) -> None:
     """Interrupt put, reserve, ack and flush at arbitrary points, with "group" durability.
 

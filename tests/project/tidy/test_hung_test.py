@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 TESTS = """
 import signal, threading, pytest
@@ -20,6 +22,7 @@ def test_passes():
 """
 
 
+@pytest.mark.exhaustive
 def test_hung_test_fails_alone(tmp_path: Path) -> None:
     (tmp_path / "test_sample.py").write_text(TESTS)
     options = ["-c", ROOT / "pyproject.toml", "--rootdir", tmp_path, "--maxprocesses=1"]

@@ -112,6 +112,7 @@ def test_symbol_references_never_point_upward_or_form_a_cycle(tmp_path: Path) ->
     graph.prepare()  # Raises CycleError.
 
 
+@pytest.mark.exhaustive
 def test_every_core_header_compiles_on_its_own() -> None:
     need("cc")
     headers = [NATIVE / path for path in CORE if path.suffix == ".h"]

@@ -54,6 +54,7 @@ def test_public_names_are_loaded_on_first_use(run_python: RunPython) -> None:
         "from mpqueue import _native",
     ],
 )
+@pytest.mark.exhaustive
 def test_source_tree_uses_the_installed_c_extension(
     run_python: RunPython, tmp_path: Path, code: str, installed: bool
 ) -> None:

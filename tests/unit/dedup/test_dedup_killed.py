@@ -38,6 +38,7 @@ with mpqueue.Queue(path) as queue:
 
 @pytest.mark.crash
 @pytest.mark.parametrize("durability", ["none", "group"])
+@pytest.mark.exhaustive
 def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: int) -> None:
     rng = random.Random(seed)
     seen: Counter[bytes | None] = Counter()

@@ -112,6 +112,7 @@ class Producer:
 @pytest.mark.crash
 @pytest.mark.timeout(1200 if PROOF else 120)
 @pytest.mark.parametrize("durability", LINES)
+@pytest.mark.exhaustive
 def test_each_accepted_line_is_written_once_and_in_order(
     tmp_path: Path, spool: Path, durability: str, seed: int
 ) -> None:

@@ -127,6 +127,7 @@ def _check_exactly_once(disk: Disk, what: str) -> None:
 
 
 @pytest.mark.parametrize("synced", [False, True])
+@pytest.mark.exhaustive
 def test_each_entry_is_written_once_after_any_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, synced: bool
 ) -> None:
@@ -136,6 +137,7 @@ def test_each_entry_is_written_once_after_any_kill(
     assert deaths > 100 * SEEDS
 
 
+@pytest.mark.exhaustive
 def test_each_entry_is_written_once_after_any_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

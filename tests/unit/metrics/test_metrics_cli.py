@@ -302,6 +302,7 @@ def test_queue_is_created_and_destroyed_while_serving(spool: Path, listen: Liste
 
 
 @pytest.mark.crash
+@pytest.mark.exhaustive
 def test_concurrent_scrapes_while_members_are_killed(
     open_queue: OpenQueue, spool: Path, listen: Listen
 ) -> None:

@@ -435,6 +435,7 @@ def test_read_permission_is_sufficient(open_queue: OpenQueue, spool: Path) -> No
 
 
 @pytest.mark.crash
+@pytest.mark.exhaustive
 def test_readings_are_consistent_under_load(open_queue: OpenQueue, spool: Path) -> None:
     """While members run and are killed, the histogram adds up and no value is negative."""
     q = open_queue(segment_size=1 << 16, capacity=1000)

@@ -126,6 +126,7 @@ def test_scan_crosses_padding_and_epochs(image: Image) -> None:
 
 
 @pytest.mark.parametrize("live", [False, True])
+@pytest.mark.exhaustive
 def test_flipped_bit_loses_at_most_one_item(image: Image, live: bool, seed: int) -> None:
     segment = image.segment()
     offsets = [segment.put(bytes([n]) * 90) for n in range(20)]
@@ -548,6 +549,7 @@ def test_seqs_settled_by_a_repair_are_not_lost_again(image: Image) -> None:
 
 
 @pytest.mark.parametrize("byte", [b"\x7f", b"\xff"])
+@pytest.mark.exhaustive
 def test_huge_value_in_any_control_field_does_not_break_the_reader(
     image: Image, byte: bytes
 ) -> None:

@@ -104,6 +104,7 @@ def _push(path: str) -> None:
 
 
 @pytest.mark.crash
+@pytest.mark.exhaustive
 def test_counts_match_after_producers_are_killed(tmp_path: Path, rng: random.Random) -> None:
     path = tmp_path / "queue"
     context = multiprocessing.get_context("spawn")
@@ -130,6 +131,7 @@ def test_counts_match_after_producers_are_killed(tmp_path: Path, rng: random.Ran
 
 
 @pytest.mark.crash
+@pytest.mark.exhaustive
 def test_active_queue_is_never_reported_as_corrupt(tmp_path: Path) -> None:
     path = tmp_path / "queue"
     code = (

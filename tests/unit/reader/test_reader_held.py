@@ -63,6 +63,7 @@ def assert_agreement(queue: mpqueue.Queue[bytes], ready: set[bytes], delayed: se
     assert (report.counts.depth, report.counts.backlog_bytes) == (core.depth, core.backlog_bytes)
 
 
+@pytest.mark.exhaustive
 def test_reader_and_core_agree_after_random_holds_retries_and_rebuilds(
     spool: Path, seed: int
 ) -> None:
