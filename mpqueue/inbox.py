@@ -10,9 +10,9 @@ acks the item without repeating the effect.
 # I3  A marker is pruned only when its item cannot be delivered again:
 #     - The item's ack must be durable.
 #     - If the item was moved, or is older than the inbox, a crash may have left a copy of it. All
-#       items that were in the queue at the time of the ack must then be settled too.
+#       items that were in the queue at the time of the ack must then be resolved too.
 #     - Markers of items with a `once-id` header, and the last markers of a crashed consumer, are
-#       kept for `keep` seconds and until their item is known to be settled.
+#       kept for `keep` seconds and until their item is known to be resolved.
 # I4  A marker is inserted as incomplete and completed just before the commit. A committed
 #     incomplete marker means that the block called commit(), so the effect may be partial.
 
@@ -315,7 +315,7 @@ class Inbox:
             TransactionError: The connection is in a transaction.
             MpqueueError: `consumer.checkpoint()` failed.
         """
-        # Read the floor (the lowest unsettled sequence number) before the checkpoint, so that the
+        # Read the floor (the lowest unresolved sequence number) before the checkpoint, so that the
         # checkpoint makes every ack below the floor durable.
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()

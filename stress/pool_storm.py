@@ -113,8 +113,8 @@ class Storm:
         self.supervisors: list[Supervisor] = []
         self.orphans: dict[int, float] = {}
         self.stop_load = threading.Event()
-        self.settled, self.settled_at = 0, time.monotonic()
-        self.next_fault = 0  # The value of `settled` at which the next fault is due.
+        self.resolved, self.resolved_at = 0, time.monotonic()
+        self.next_fault = 0  # The value of `resolved` at which the next fault is due.
         with socket.create_server(("127.0.0.1", 0)) as listener:
             self.port = listener.getsockname()[1]
             arguments = ["gunicorn", "--preload", f"--workers={WEB_WORKERS}"]
@@ -222,8 +222,8 @@ class Storm:
         # Without a standby, most of the run would be spent waiting for Django to start.
         if all(any(self.ledgers.glob(f"worker-{each.number}-*")) for each in self.supervisors):
             faults |= {self._kill_supervisor: 16, self._terminate_supervisor: 2}
-        if self.settled >= self.next_fault and (active := self._active()):
-            self.next_fault = self.settled + JOBS_PER_FAULT
+        if self.resolved >= self.next_fault and (active := self._active()):
+            self.next_fault = self.resolved + JOBS_PER_FAULT
             self.choices.choices(list(faults), list(faults.values()))[0](active)
 
     # ---- Monitoring
@@ -239,11 +239,11 @@ class Storm:
                 if code != each.expected_code:
                     raise Violation(f"supervisor-{each.number} exited with status {code}")
         self._check_orphans()
-        settled, now = self.queue.stats().items_settled, time.monotonic()
-        if settled != self.settled:
-            self.settled, self.settled_at = settled, now
-        elif now - self.settled_at > WATCHDOG_SECONDS:
-            raise Violation(f"no job was settled for {WATCHDOG_SECONDS:.0f} s")
+        resolved, now = self.queue.stats().items_resolved, time.monotonic()
+        if resolved != self.resolved:
+            self.resolved, self.resolved_at = resolved, now
+        elif now - self.resolved_at > WATCHDOG_SECONDS:
+            raise Violation(f"no item was resolved for {WATCHDOG_SECONDS:.0f} s")
 
     def _check_orphans(self) -> None:
         """This process is a subreaper, so it inherits every process whose parent has died."""

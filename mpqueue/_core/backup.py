@@ -137,7 +137,7 @@ class _Snapshot:
     @property
     def items(self) -> int:
         """The number of items that were in the queue when the snapshot was taken."""
-        return self._claimed - self._control.totals["settled_items"]
+        return self._claimed - self._control.totals["resolved_items"]
 
     def read_acks(self) -> None:
         """Lock the older segment files against reuse, and then record which items are acked.
@@ -348,7 +348,7 @@ class _Snapshot:
             "written_at": time.time_ns(),
             "totals": layout.TOTALS.pack(control.totals),
             "held_items": acks.held_items,
-            "settled_marks": acks.settled_marks,
+            "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
             # When the copy is first opened, recovery compares this count with the items that it
             # finds, and reports the difference as lost. Set the count only if segments are missing,

@@ -157,7 +157,7 @@ def _write_meta(directory: Path, values: dict[str, Any], segment: os.stat_result
 
     Its sequence numbers skip ahead by _SEQ_MARGIN. An existing `meta` is kept under another name.
     """
-    slot = pack_meta_slot({**values, "seq_mark": values["seq_mark"] + _SEQ_MARGIN})
+    slot = pack_meta_slot({**values, "seq_high_water": values["seq_high_water"] + _SEQ_MARGIN})
     temporary = directory / f"making-{secrets.token_hex(8)}"
     try:
         with open(temporary, "xb") as file:

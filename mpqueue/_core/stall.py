@@ -22,7 +22,7 @@ class Stall:
     """Watches a full queue for progress during one wait for space.
 
     Progress means that the backlog is smaller than at any earlier time in this wait, or that the
-    consumer has settled the oldest of the items that were put before the wait began. Other items
+    consumer has resolved the oldest of the items that were put before the wait began. Other items
     may be put and consumed in the remaining space. That is not progress, because it could continue
     forever without making room for the waiting put.
 
@@ -42,7 +42,7 @@ class Stall:
     def cause(self) -> str | None:
         """Return the reason to give up, or None to keep waiting. Call this after each refusal."""
         stats, now = self._queue.stats(), time.monotonic()
-        removed = stats.items_settled - stats.items_moved  # Moving an item frees no space.
+        removed = stats.items_resolved - stats.items_moved  # Moving an item frees no space.
         if self._first_new_seq is None:
             self._first_new_seq = stats.next_seq
         remaining = stats.depth, stats.backlog_bytes, max(0, self._first_new_seq - stats.floor)

@@ -214,7 +214,7 @@ class StdlibMixin(Generic[T]):
         return max(0, queued - tasks.interrupted)
 
     def join(self, timeout: float | None = None) -> bool:
-        """Wait until every item in the queue is settled, by this process or another one.
+        """Wait until every item in the queue is acked, by this process or another one.
 
         With `auto_ack=True`, this also waits for a task_done() call for each get() on this handle.
         It does not wait for items that task_done() on this handle left unacked because their work

@@ -40,8 +40,8 @@ PAD: Final = 0x66
 CODES: Final = (FREE, CLAIMED, READY, GAP, PAD)
 MARK_DELAYED: Final = 0x3C
 MARK_HELD: Final = 0x5A
-MARK_SETTLED: Final = 0x69
-MARKS: Final = (MARK_DELAYED, MARK_HELD, MARK_SETTLED)
+MARK_RESOLVED: Final = 0x69
+MARKS: Final = (MARK_DELAYED, MARK_HELD, MARK_RESOLVED)
 MARK_DUE_SHIFT: Final = 26
 HOLE: Final = 0x96
 
@@ -211,18 +211,19 @@ PREVIOUS_UUID = Layout("mpq_previous_uuid", 24, "uuid:16s epoch:Q")
 META_SLOT = Layout(
     "mpq_meta_slot",
     4096,
-    "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q seq_mark:Q "
-    "generation_mark:Q inode:Q device:Q poison_errno:i poison_stage:I sealed:I "
-    "directory_inode:I "
+    "magic:Q version:I slot_bytes:I number:Q uuid:16s hash_seed:Q created_at:Q epoch:Q "
+    "seq_high_water:Q generation_high_water:Q inode:Q device:Q poison_errno:i poison_stage:I "
+    "sealed:I directory_inode:I "
     "options:400s own_uuid:16s previous_uuid_count:I reserved3:I previous_uuids:768s reserved:744s "
-    "keys_count:I reserved1:I keys:512s dedup_mask:32s reserved2:1488s hash:Q",
+    "encryption_key_count:I reserved1:I encryption_keys:512s dedup_mask:32s "
+    "reserved2:1488s hash:Q",
 )
 
 CURSOR_ATTEMPT = Layout("mpq_cursor_attempt", 16, "seq:Q attempts:I reserved:I")
 
 TOTALS_FIELDS: Final = (
-    "settled_items",
-    "settled_bytes",
+    "resolved_items",
+    "resolved_bytes",
     "acked_items",
     "gap_items",
     "lost_items",
@@ -240,7 +241,8 @@ CURSOR_SLOT = Layout(
     "durable_position:Q epoch:Q written_at:Q totals:64s delivered_items:Q redelivered_items:Q "
     "nacked_items:Q loss_events:Q attempts_count:I window:I claimed_items:Q "
     "claimed_bytes:Q durable_items:Q recoveries:Q lost_segments:Q full_items:Q "
-    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q held_items:Q settled_marks:Q "
+    "dropped_items:Q expired_leases:Q dead_items:Q moved_items:Q held_items:Q "
+    "committed_mark_number:Q "
     "reserved:27Q hash:Q",
 )
 
@@ -254,7 +256,7 @@ CONSUMER_RECORD = Layout(
     "mpq_consumer_record",
     128,
     "window_start:Q window_position:Q word_index:Q word_value:Q held_items:Q first_held:Q "
-    "settled_marks:Q totals:8Q check:Q",
+    "committed_mark_number:Q totals:8Q check:Q",
 )
 WINDOW_WORD = Layout("mpq_window_word", 16, "value:Q complement:Q")
 
@@ -273,8 +275,9 @@ CONTROL = Layout(
     "segment_size:Q window_items:I max_members:I members_offset:Q ring_offset:Q window_offset:Q "
     "attempts_offset:Q total_bytes:Q epoch:Q built_at:Q identity_hash:Q files_stamp:Q pad0:72s "
     "~owner:Q tail_select:Q tail:80s "
-    "~poison_errno:i poison_stage:I sealed:I fault:I seq_mark:Q config_number:Q "
-    "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I generation_mark:Q "
+    "~poison_errno:i poison_stage:I sealed:I fault:I seq_high_water:Q config_number:Q "
+    "oldest_generation:Q epoch_first_seq:Q epoch_previous_seq:Q futex_fallback:I "
+    "generation_high_water:Q "
     "semaphore_device:Q semaphore_inode:Q spare_generation:Q held_segments:Q "
     "~capacity:Q max_bytes:Q max_item:Q interval_ns:Q ack_linger_ns:Q retain_ns:Q "
     "lease_timeout_ns:Q dead_retain_ns:Q max_segments:I keep_segments:I interval_items:I "

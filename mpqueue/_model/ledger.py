@@ -50,7 +50,7 @@ class Kind(enum.IntEnum):
     SENT = 0
     """Every position was sent."""
     PRESUMED = 1
-    """A power cut erased this part of the ledger. Its unsettled items are presumed to be sent."""
+    """A power cut erased this part of the ledger. Its unresolved items are presumed to be sent."""
     SUMMARY = 2
     """Some of the positions were sent, but it is not known which."""
 
@@ -165,7 +165,7 @@ class Ledger:
         return found[0].kind if found else None
 
     def was_sent(self, position: Position) -> bool:
-        """Return whether the unsettled item at `position` was sent, or is presumed sent."""
+        """Return whether the unresolved item at `position` was sent, or is presumed sent."""
         return self.kind_at(position) in (Kind.SENT, Kind.PRESUMED)
 
     def explains(self, position: Position) -> bool:

@@ -1,7 +1,7 @@
 """Encode and decode marks, mirroring `native/log/mark.c`.
 
 The first 8 bytes of a frame are its state word. The consumer can overwrite them with a mark, which
-records that the item is held (still unfinished although the consumer has moved on) or settled. A
+records that the item is held (still unfinished although the consumer has moved on) or resolved. A
 held item's mark also stores its attempts and the due time of its retry.
 
 The frame's checksums do not cover the mark, so it has four check bits. If they do not match, only
@@ -28,7 +28,7 @@ class Mark(NamedTuple):
     """The consumer's record of an item, decoded from the first 8 bytes of the item's frame.
 
     `attempts` is the number of deliveries, and `due` is the time of the retry as Unix time in
-    nanoseconds. `number` is the serial number of a "settled" mark. A field that does not apply is
+    nanoseconds. `number` is the serial number of a "resolved" mark. A field that does not apply is
     0.
     """
 
@@ -64,28 +64,28 @@ def decode(state: int) -> Mark | None:
     payload = state >> PAYLOAD_SHIFT
     if code == layout.MARK_DELAYED or state >> 8 & 0xF != _check_bits(payload):
         return Mark()
-    if code == layout.MARK_SETTLED:
+    if code == layout.MARK_RESOLVED:
         return Mark(number=payload)
     units = payload >> ATTEMPTS_BITS
     return Mark(payload & 0xFFFF, units << layout.MARK_DUE_SHIFT if units > 1 else 0)
 
 
-def is_held(state: int, settled_marks: int) -> bool:
-    """Return whether an item below the ack window is unsettled, given its frame state word.
+def is_held(state: int, committed_mark_number: int) -> bool:
+    """Return whether an item below the ack window is unresolved, given its frame state word.
 
-    A word that says "settled" takes effect only if its serial number is at most `settled_marks`,
-    the last number that the consumer committed.
+    A word that says "resolved" takes effect only if its serial number is at most
+    `committed_mark_number`, the last number that the consumer committed.
     """
     code = CODE_OF_BYTE[state & 0xFF]
-    if code != layout.MARK_SETTLED:
+    if code != layout.MARK_RESOLVED:
         return code != 0
-    return (decode(state) or Mark()).number > settled_marks
+    return (decode(state) or Mark()).number > committed_mark_number
 
 
 def hole_bytes(state: int) -> int:
     """Return the size of the freed byte range that starts at a frame with this state word.
 
-    Such a range replaces consecutive settled frames. Return 0 if the word does not start one.
+    Such a range replaces consecutive resolved frames. Return 0 if the word does not start one.
     """
     units = state >> PAYLOAD_SHIFT
     valid = state & 0xFFF == _check_bits(units) << 8 | layout.HOLE

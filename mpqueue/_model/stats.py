@@ -57,12 +57,12 @@ class Stats:
         items_skipped: Counter of items discarded by skip(), discard_until() and purge().
         items_dropped: Counter of puts with on_full="drop" that were discarded for lack of space.
         items_duplicate: Counter of puts that were ignored because of their deduplication key.
-        items_settled: Counter of acked, skipped and lost items and of gaps.
-        bytes_settled: Counter of the frame bytes of settled items.
+        items_resolved: Counter of acked, skipped and lost items and of gaps.
+        bytes_resolved: Counter of the frame bytes of those items and gaps.
         claim_gaps: Counter of gaps, which a producer leaves if it dies or fails during a put.
         lost_items: Counter of items lost to corruption.
         lost_bytes: Counter of corrupt bytes that were skipped. It is a lower bound.
-        lost_segments: Counter of segment files with unsettled items that were missing or replaced.
+        lost_segments: Counter of segment files with unacked items that were missing or replaced.
         loss_events: Counter of losses reported to the consumer.
         torn_items: Counter of incomplete items that recovery discarded and that were not known to
             be flushed.
@@ -71,8 +71,8 @@ class Stats:
         lock_wait_max_seconds: The longest wait for the header lock.
         waits: Counter of sleeps for any reason. A long wait consists of several sleeps.
         full: Counter of puts that found the queue or the disk full, even if they then waited.
-        depth: The number of unsettled items, which equals `len(q)`.
-        backlog_bytes: The frame bytes of unsettled items.
+        depth: The number of unacked items, which equals `len(q)`.
+        backlog_bytes: The frame bytes of unacked items.
         ready_items: The number of items that are ready for delivery.
         reserved_items: The number of items in flight.
         reserved_bytes: The frame bytes of items in flight.
@@ -80,16 +80,16 @@ class Stats:
         unsynced_items: The maximum number of items that a power cut could lose now, including
             puts in progress.
         unsynced_bytes: The frame bytes of unsynced items.
-        oldest_ready_age_seconds: The age of the oldest unsettled item that is due, or 0.0 if there
+        oldest_ready_age_seconds: The age of the oldest unacked item that is due, or 0.0 if there
             is none. The age of a delayed item is measured from its due time.
-        floor: The lowest unsettled sequence number, or `next_seq` if the queue is empty.
+        floor: The lowest unresolved sequence number, or `next_seq` if the queue is empty.
         next_seq: The sequence number of the next put.
         read_seq: The sequence number that the consumer reads next.
         floor_lag_items: The difference between `next_seq` and `floor`.
         epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
             when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are
-            waiting to be reclaimed. Segments whose settled items were freed from the disk count
+            waiting to be reclaimed. Segments whose resolved items were freed from the disk count
             only by the size of their remaining items.
         kept_segments: The number of freed segment files kept for reuse.
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
@@ -99,7 +99,7 @@ class Stats:
             file and can exceed this value.
         free_bytes: The frame bytes that can still be put before `capacity`, `max_bytes` or
             `max_segments` is reached or the disk is full, assuming items of the backlog's average
-            size. A segment is in use until all of its items are settled.
+            size. A segment is in use until all of its items are resolved.
         segments_made: Counter of segment files created.
         segments_reused: Counter of segment files reused.
         segments_removed: Counter of segment files deleted.
@@ -144,8 +144,8 @@ class Stats:
     items_skipped: int
     items_dropped: int
     items_duplicate: int
-    items_settled: int
-    bytes_settled: int
+    items_resolved: int
+    bytes_resolved: int
     claim_gaps: int
     lost_items: int
     lost_bytes: int
@@ -309,8 +309,8 @@ _RENAMED = {
     "items_skipped": "skipped_items",
     "items_dropped": "dropped_items",
     "items_duplicate": "duplicate_items",
-    "items_settled": "settled_items",
-    "bytes_settled": "settled_bytes",
+    "items_resolved": "resolved_items",
+    "bytes_resolved": "resolved_bytes",
     "claim_gaps": "gap_items",
     "lock_takeovers": "takeovers",
     "blocked_on_claim": "blocked_on_claim_pid",

@@ -96,7 +96,7 @@ class Sequencer:
         self._warned: set[str] = set()
         self._reasons: dict[int, str] = {}  # The rejected items that await dead-lettering.
         self.rejected_up_to = 0
-        """Every unsettled item up to this sequence number was rejected in an earlier run."""
+        """Every unresolved item up to this sequence number was rejected in an earlier run."""
 
     def resume_after(self, last: Offset | None) -> None:
         """Record the sink's last offset. No item may be in flight."""

@@ -22,7 +22,7 @@ from mpqueue.reader.segment import list_segments, read_rolls
 
 
 def oldest_queued(queue: Queue[Any]) -> Position:
-    """Return the lowest position that an unsettled or future item can have."""
+    """Return the lowest position that an unresolved or future item can have."""
     stats = queue.stats()
     with reader.inspect(queue.path) as view:
         for found in view.items():
@@ -44,8 +44,8 @@ def next_to_send(queue: Queue[Any], rejected: int) -> Position:
     return position_of((stats.epoch, stats.next_seq))
 
 
-def newest_settled(queue: Queue[Any]) -> Position:
-    """Return an upper bound on the positions of the settled items, or 0 if there are none."""
+def newest_resolved(queue: Queue[Any]) -> Position:
+    """Return an upper bound on the positions of the resolved items, or 0 if there are none."""
     if len(queue) == queue.stats().next_seq - 1:
         return 0  # Avoid reading the backlog of a queue that has never been consumed.
     newest, generations = 0, list_segments(Path(queue.path))
@@ -55,7 +55,7 @@ def newest_settled(queue: Queue[Any]) -> Position:
             newest = max(newest, position_of((roll.epoch, roll.previous_seq - 1)))
     with reader.inspect(queue.path) as view:
         for found in view.items(unacked_only=False):
-            if found.state == "settled":
+            if found.state == "resolved":
                 newest = max(newest, position_of((found.epoch, found.seq)))
     return newest
 
@@ -123,9 +123,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # Start `unsettled` at the end of the epoch's items. The sequence numbers from there on were
+    # Start `unresolved` at the end of the epoch's items. The sequence numbers from there on were
     # never assigned, or their items were lost in the power cut.
-    unsettled = min(
+    unresolved = min(
         [position_of((epoch, queue.stats().next_seq))]
         + [
             position_of((epoch, roll.previous_seq))
@@ -142,10 +142,10 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
             if layout.EXT_NOT_BEFORE in found.extension:
                 spans += presumed.clip(start, position - 1)
                 start = max(start, position)
-            elif found.state != "settled" and found.seq > state.rejected:
-                unsettled = min(unsettled, position)
+            elif found.state != "resolved" and found.seq > state.rejected:
+                unresolved = min(unresolved, position)
     spans += presumed.clip(start, limit)
 
-    acked = [part.last for span in spans for part in span.clip(0, unsettled - 1)]
+    acked = [part.last for span in spans for part in span.clip(0, unresolved - 1)]
     change = Change(min(recorded, ledger.confirmed), max(limit, ledger.end), spans)
     return change, max([ledger.confirmed, *acked])

@@ -114,7 +114,7 @@ class NatsSubject:
         self._batch_id = 0
         self._writing: asyncio.Task[Any] | None = None
         self._acks: dict[int, Any] = {}
-        self._settled: asyncio.Event
+        self._answered: asyncio.Event
 
     # ---- Blocking methods. The event loop has its own thread so that it answers pings while idle.
 
@@ -176,7 +176,7 @@ class NatsSubject:
             if self._writing is not None:  # The client would otherwise wait for the timeout.
                 self._writing.cancel()
 
-        self._settled = asyncio.Event()
+        self._answered = asyncio.Event()
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
         try:
             await self._client.connect(
@@ -504,7 +504,7 @@ class NatsSubject:
         """Publish the records at the given indexes, and return the response to each."""
         self._batch_id += 1
         self._acks = {}
-        self._settled.clear()
+        self._answered.clear()
         self._wanted = len(numbers)
         for number in numbers:
             record = batch[number]
@@ -516,7 +516,7 @@ class NatsSubject:
                 fields[HEADERS] = json.dumps(dict(record.headers))
             reply = f"{self._inbox}.{self._batch_id}.{number}"
             await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
-        await self._settled.wait()
+        await self._answered.wait()
         return self._acks
 
     def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:
@@ -565,7 +565,7 @@ class NatsSubject:
         else:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
-            self._settled.set()
+            self._answered.set()
 
 
 def _count_accepted(responses: Sequence[Any]) -> int:

@@ -158,14 +158,14 @@ class Reconciler:
                 last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
         unrecorded = 0
         if not self._file.state.sink and self._acked != "skip":
-            settled = history.newest_settled(self._queue)
-            if offset_of(settled)[1] > offset_of(position_of(last))[1]:
+            resolved = history.newest_resolved(self._queue)
+            if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
                 self._require_choice(
                     "the queue has acked items that the sink lacks, and no record of whether they "
                     "were forwarded (this is the first run, or the `forward` file was deleted or "
                     "is corrupt)"
                 )
-                unrecorded = settled
+                unrecorded = resolved
         return Probe(state, bases, last, gaps, unrecorded)
 
     def _destination(self) -> tuple[State, Bases]:

@@ -4,7 +4,7 @@ The reader opens every file read-only, takes no lock and does not register as a 
 read-only media and on queues that other processes are using. The snapshot of a queue in use may be
 a few operations old.
 
-`inspect` returns items and statistics. `verify` checks all unsettled data for corruption.
+`inspect` returns items and statistics. `verify` checks all unresolved data for corruption.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read the ack window and the delivery counts, and decide which items are settled.
+"""Read the ack window and the delivery counts, and decide which items are resolved.
 
 The ack window is a bitmap with one bit for each recently read item. It is taken from the control
 file if that file is current (valid and built since the last boot), and otherwise from the cursor
@@ -20,9 +20,9 @@ _ATTEMPTS_SEQ = (1 << 47) - 1
 
 
 class Acks:
-    """Records which sequence numbers are settled, which means acked, skipped, lost or a gap.
+    """Records which sequence numbers are resolved, which means acked, skipped, lost or a gap.
 
-    A bitmap, the ack window, covers the items from `window_start` on. An earlier item is settled
+    A bitmap, the ack window, covers the items from `window_start` on. An earlier item is resolved
     unless it is held, which means that the window moved past it while it was unfinished. The state
     of such an item is stored in its frame header, in a word called the mark.
 
@@ -30,13 +30,13 @@ class Acks:
         window_start: The first sequence number in the ack window.
         window_position: The position of that item's frame.
         held_items: The number of held items, or None if the count is lost.
-        settled_marks: The serial number of the last "settled" mark that the consumer committed. An
-            item whose mark has a higher number is still held.
+        committed_mark_number: The serial number of the last "resolved" mark that the consumer
+            committed. An item whose mark has a higher number is still held.
     """
 
     def __init__(self, control: Control | None, cursor: Cursor | None) -> None:
         """Combine both sources. Pass None for `control` if that file is not current."""
-        self.window_start = self.window_position = self.settled_marks = 0
+        self.window_start = self.window_position = self.committed_mark_number = 0
         self.held_items: int | None = 0
         self._words: dict[int, int] = {}
         self._attempts: dict[int, int] = {}
@@ -54,25 +54,25 @@ class Acks:
     def rely_on_marks(self, window_start: int, window_position: int) -> None:
         """Set the start of the ack window for a queue whose cursor file is lost.
 
-        The frame headers alone then determine which earlier items are settled. A header that says
-        "settled" is trusted even if the consumer may not have committed that change.
+        The frame headers alone then determine which earlier items are resolved. A header that says
+        "resolved" is trusted even if the consumer may not have committed that change.
         """
         self.window_start, self.window_position = window_start, window_position
-        self.held_items, self.settled_marks = None, layout.MASK64
+        self.held_items, self.committed_mark_number = None, layout.MASK64
 
     @property
     def unread_from(self) -> int:
-        """A sequence number such that no item at or above it is settled or held."""
+        """A sequence number such that no item at or above it is resolved or held."""
         return max(self.window_start, (max(self._words, default=-1) + 1) << 5)
 
-    def settled(self, seq: int, state: int) -> bool:
-        """Return whether an item is settled, given the state word of its frame."""
+    def resolved(self, seq: int, state: int) -> bool:
+        """Return whether an item is resolved, given the state word of its frame."""
         if seq < self.window_start:
-            return self.held_items == 0 or not mark.is_held(state, self.settled_marks)
+            return self.held_items == 0 or not mark.is_held(state, self.committed_mark_number)
         return self.passed(seq)
 
     def passed(self, seq: int) -> bool:
-        """Return whether the consumer has moved past an item, which is then settled or held.
+        """Return whether the consumer has moved past an item, which is then resolved or held.
 
         This is true if the item is below the ack window or its bit in the window is set.
         """
@@ -80,8 +80,8 @@ class Acks:
             return True
         return bool(self._words.get(seq >> 5, 0) >> (seq & 31) & 1)
 
-    def unsettled(self, first: int, count: int) -> int:
-        """Return how many of the `count` items from `first` on are neither settled nor held.
+    def unresolved(self, first: int, count: int) -> int:
+        """Return how many of the `count` items from `first` on are neither resolved nor held.
 
         The time is bounded by the size of the ack window, however large `count` is.
         """
@@ -90,8 +90,8 @@ class Acks:
         start, end = max(first, self.window_start), first + count
         return max(0, end - start) - sum(map(self.passed, range(start, min(end, self.unread_from))))
 
-    def settled_in_window(self) -> int:
-        """Return the number of settled items in the ack window."""
+    def resolved_in_window(self) -> int:
+        """Return the number of resolved items in the ack window."""
         first = self.window_start >> 5
         total = 0
         for index, bits in self._words.items():
@@ -127,7 +127,8 @@ class Acks:
 
     def _load_record(self, record: Mapping[str, int]) -> None:
         self.window_start, self.window_position = record["window_start"], record["window_position"]
-        self.held_items, self.settled_marks = record["held_items"], record["settled_marks"]
+        self.held_items = record["held_items"]
+        self.committed_mark_number = record["committed_mark_number"]
 
     def _load_bitmap(self, cursor: Cursor) -> None:
         first = cursor.window_start >> 5

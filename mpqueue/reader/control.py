@@ -49,7 +49,7 @@ class Control(NamedTuple):
         values: The header fields by name.
         tail: The record that describes the end of the queue.
         consumer: The record that describes the consumer's progress.
-        totals: The lifetime counters of settled items.
+        totals: The lifetime counters of resolved items.
         raw: The contents of the file.
     """
 

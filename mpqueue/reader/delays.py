@@ -19,7 +19,7 @@ from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 class Delays(NamedTuple):
     """The number of delayed items, and the time since which the oldest due item has been ready.
 
-    `ready_since` refers to the first unsettled item that is not delayed. It is Unix time in
+    `ready_since` refers to the first unresolved item that is not delayed. It is Unix time in
     nanoseconds, or 0 if no item is ready or in flight.
     """
 
@@ -28,7 +28,7 @@ class Delays(NamedTuple):
 
 
 def read_delays(source: Source, control: Control, consumer_attached: bool, now: int) -> Delays:
-    """Summarize the due times of the unsettled items at the Unix time `now`, in nanoseconds."""
+    """Summarize the due times of the unresolved items at the Unix time `now`, in nanoseconds."""
     values, acks, tail = control.values, source.acks, control.tail["position"]
     start = 0 if acks.held_items else acks.window_position
     delayed = since = 0
@@ -75,7 +75,7 @@ def _ranges(
 
 
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
-    """Return the time from which the first unsettled item in [start, end) is ready, or 0 if none.
+    """Return the time from which the first unresolved item in [start, end) is ready, or 0 if none.
 
     The result is the due time of the item if it has one, and otherwise the time of its put. It is
     in the future if the item is still delayed.
@@ -83,7 +83,7 @@ def _first_ready(source: Source, control: Control, start: int, end: int) -> int:
     for segment, offset, limit in _ranges(source, control, start, end):
         for frame, at in segment.headers(offset, limit):
             gap = layout.CODE_OF_BYTE[frame["state"] & 0xFF] == layout.GAP
-            if gap or source.acks.settled(frame["seq"], frame["state"]):
+            if gap or source.acks.resolved(frame["seq"], frame["state"]):
                 continue
             due = (mark.decode(frame["state"]) or mark.Mark()).due
             if not due and frame["flags"] & layout.FLAG_DELAYED:

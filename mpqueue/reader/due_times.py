@@ -33,7 +33,7 @@ _P4, _P5 = uint64(0x85EBCA77C2B2AE63), uint64(0x27D4EB2F165667C5)
 def due_times(
     source: Source, segment: SegmentFile, offset: int, limit: int
 ) -> Iterator[tuple[Array, Array]]:
-    """Yield the due times and put times of the unsettled items that start in [offset, limit).
+    """Yield the due times and put times of the unresolved items that start in [offset, limit).
 
     Each result is a pair of arrays for one chunk of the file. Times are Unix time in nanoseconds.
     The due time of an item without a delay is 0.
@@ -55,7 +55,7 @@ def due_times(
             continue
         offset += int(ends[usable][-1])
         at = at[usable]
-        at = at[_is_unsettled(source.acks, words[at], words[at + 1], words[at + 2] >> 48)]
+        at = at[_is_unresolved(source.acks, words[at], words[at + 1], words[at + 2] >> 48)]
         yield _due(words, at), words[at + 3]
 
 
@@ -89,22 +89,22 @@ def _payloads(states: Array, code: int) -> Array:
     return payloads
 
 
-def _is_unsettled(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array:
-    """Return a boolean array that is true for each frame that holds an unsettled item.
+def _is_unresolved(acks: Acks, states: Array, seqs: Array, flags: Array) -> Array:
+    """Return a boolean array that is true for each frame that holds an unresolved item.
 
     A frame that its producer has not finished writing is included, unless the put has a delay.
     """
     low = states.astype(numpy.uint8)
     marks, codes = _MARKS[low], _CODES[low]
-    held = (marks != 0) & (marks != layout.MARK_SETTLED)
-    held |= _payloads(states, layout.MARK_SETTLED) > acks.settled_marks
+    held = (marks != 0) & (marks != layout.MARK_RESOLVED)
+    held |= _payloads(states, layout.MARK_RESOLVED) > acks.committed_mark_number
     bits = numpy.unpackbits(numpy.frombuffer(acks.bitmap() + b"\0", numpy.uint8), bitorder="little")
     index = numpy.minimum(seqs - uint64(acks.window_start & ~31), len(bits) - 1)
-    unsettled: Array = numpy.where(seqs < acks.window_start, held, bits[index] == 0)
-    unsettled &= (codes == layout.READY) | (codes == layout.CLAIMED) & (
+    unresolved: Array = numpy.where(seqs < acks.window_start, held, bits[index] == 0)
+    unresolved &= (codes == layout.READY) | (codes == layout.CLAIMED) & (
         flags & layout.FLAG_DELAYED == 0
     )
-    return unsettled
+    return unresolved
 
 
 def _due(words: Array, at: Array) -> Array:

@@ -27,7 +27,7 @@ class Finding(NamedTuple):
     """A problem or observation reported by `verify`.
 
     Attributes:
-        severity: "error", "warning" or "note". An error means that unsettled items are lost or
+        severity: "error", "warning" or "note". An error means that unresolved items are lost or
             corrupt, or that the queue is poisoned or inconsistent. A warning is a lesser problem,
             such as corrupt metadata. A note describes an expected condition, such as a torn write.
         file: The file name, relative to the queue directory.
@@ -46,10 +46,10 @@ class Finding(NamedTuple):
 class Meta(NamedTuple):
     """The newest valid slot of the meta file. Times are Unix time in nanoseconds.
 
-    `keys` holds the ID and check value of each encryption key, oldest first. `files_uuid` is shared
-    by a queue and all its backups. A copied queue gets a new `uuid`, and `previous_uuids` lists
-    each earlier UUID with the last epoch in which it was used, oldest first. `version` is the
-    format version, and `window_items` is the size of the ack window.
+    `encryption_keys` holds the ID and check value of each encryption key, oldest first.
+    `files_uuid` is shared by a queue and all its backups. A copied queue gets a new `uuid`, and
+    `previous_uuids` lists each earlier UUID with the last epoch in which it was used, oldest first.
+    `version` is the format version, and `window_items` is the size of the ack window.
     """
 
     number: int
@@ -57,15 +57,15 @@ class Meta(NamedTuple):
     hash_seed: int
     created_at: int
     epoch: int
-    seq_mark: int
-    generation_mark: int
+    seq_high_water: int
+    generation_high_water: int
     inode: int
     device: int
     poison_errno: int
     poison_stage: str
     sealed: bool
     options: Mapping[str, Any]
-    keys: tuple[tuple[int, bytes], ...]
+    encryption_keys: tuple[tuple[int, bytes], ...]
     dedup_mask: bytes
     files_uuid: str
     previous_uuids: tuple[tuple[str, int], ...]
@@ -110,7 +110,7 @@ class Cursor(NamedTuple):
     claimed_items: int
     durable_items: int
     held_items: int
-    settled_marks: int
+    committed_mark_number: int
 
 
 xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
@@ -258,7 +258,9 @@ def _meta(values: dict[str, Any]) -> Meta:
     stage = int(values["poison_stage"])
     copies = values["previous_uuid_count"]
     previous = layout.PREVIOUS_UUID.unpack_array(values["previous_uuids"], copies)
-    keys = layout.ENCRYPTION_KEY.unpack_array(values["keys"], values["keys_count"])
+    keys = layout.ENCRYPTION_KEY.unpack_array(
+        values["encryption_keys"], values["encryption_key_count"]
+    )
     options = layout.OPTIONS.unpack(values["options"])
     values.update(
         uuid=values["own_uuid" if previous else "uuid"].hex(),
@@ -266,7 +268,7 @@ def _meta(values: dict[str, Any]) -> Meta:
         sealed=bool(values["sealed"]),
         options=_options(options),
         window_items=options["window_items"],
-        keys=tuple((entry["id"], entry["check"]) for entry in keys),
+        encryption_keys=tuple((entry["id"], entry["check"]) for entry in keys),
         files_uuid=values["uuid"].hex(),
         previous_uuids=tuple((entry["uuid"].hex(), entry["epoch"]) for entry in previous),
     )

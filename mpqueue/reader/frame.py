@@ -27,12 +27,12 @@ class Frame(NamedTuple):
 
     The frame occupies `extent` bytes starting at `offset`. Its `kind` is one of:
 
-    - ITEM: a published item, which may be settled. Only a deep scan verifies every body.
+    - ITEM: a published item, which may be resolved. Only a deep scan verifies every body.
     - GAP: space that a producer claimed but never published.
     - CLAIMED: a frame that a live producer is still writing.
     - CORRUPT: a frame with a valid header whose body fails its checksum.
     - LOST: items whose frames cannot be found.
-    - LOST_HELD: unsettled items below the ack window whose frames cannot be found. Their sequence
+    - LOST_HELD: unresolved items below the ack window whose frames cannot be found. Their sequence
       numbers are unknown, so `seq` is -1.
     - TORN: corrupt or missing items not known to be flushed, and the rest of their batch.
     - SKIPPED: items that the scan did not check, because of `Scan.skip_below`. If they are held
@@ -57,28 +57,29 @@ class Frame(NamedTuple):
         """The generation and offset, combined into one number that sorts in queue order."""
         return layout.position(self.generation, self.offset)
 
-    def unsettled(self, acks: Acks) -> int:
-        """Return the number of unsettled items that this frame covers.
+    def unresolved(self, acks: Acks) -> int:
+        """Return the number of unresolved items that this frame covers.
 
         For a range of several sequence numbers, items below the ack window are not counted.
         """
         if self.seq < 0:
             return self.span
         if self.span == 1:
-            return 0 if acks.settled(self.seq, self.state) else 1
-        return acks.unsettled(self.seq, self.span)
+            return 0 if acks.resolved(self.seq, self.state) else 1
+        return acks.unresolved(self.seq, self.span)
 
-    def still_unsettled(self, before: Acks, after: Acks) -> int:
-        """Return how many of the unreadable items in this range are still unsettled in `after`.
+    def still_unresolved(self, before: Acks, after: Acks) -> int:
+        """Return how many of the unreadable items in this range are still unresolved in `after`.
 
         `before` and `after` are the ack states before and after the scan. Below the window start,
-        only an item's mark shows whether it is settled, and its segment may have been reclaimed.
-        For such a range, this method subtracts the number of marks that were settled during the
+        only an item's mark shows whether it is resolved, and its segment may have been reclaimed.
+        For such a range, this method subtracts the number of resolved marks committed during the
         scan, so the result can be too low.
         """
         if self.kind == LOST_HELD or self.seq + self.span <= before.window_start:
-            return max(0, self.unsettled(before) - (after.settled_marks - before.settled_marks))
-        return after.unsettled(self.seq, self.span)
+            committed = after.committed_mark_number - before.committed_mark_number
+            return max(0, self.unresolved(before) - committed)
+        return after.unresolved(self.seq, self.span)
 
 
 class Source(NamedTuple):

@@ -48,7 +48,7 @@ class Record(NamedTuple):
         attempts: The number of recorded deliveries.
         headers: The headers passed to the put.
         body: The stored bytes, without decoding or decryption.
-        state: "settled" if the item is settled. Otherwise "ready", even if delayed or in flight.
+        state: "resolved" if the item is resolved. Otherwise "ready", even if delayed or in flight.
         generation: The number of the segment that contains the item.
         offset: The byte offset of the frame in that segment.
         extension: The frame's metadata entries by type.
@@ -84,13 +84,13 @@ class Counts(NamedTuple):
     """Item counts computed by scanning the frames.
 
     Attributes:
-        ready: Published items that are not settled, including delayed items and items in flight.
-        gaps: Unsettled frames that a producer claimed but never published.
+        ready: Published items that are not resolved, including delayed items and items in flight.
+        gaps: Unresolved frames that a producer claimed but never published.
         claimed: Frames that a live producer is still writing.
-        corrupt: Unsettled items whose body was verified and fails its checksum.
-        lost: Unsettled items whose frames cannot be found.
+        corrupt: Unresolved items whose body was verified and fails its checksum.
+        lost: Unresolved items whose frames cannot be found.
         torn: Unflushed items that a power cut left incomplete. The next open discards them.
-        settled: Settled items in the ack window.
+        resolved: Resolved items in the ack window.
         depth: The sum of `ready`, `gaps`, `claimed`, `corrupt` and `lost`.
         backlog_bytes: The size of the frames counted in `depth`, including their headers.
     """
@@ -101,7 +101,7 @@ class Counts(NamedTuple):
     corrupt: int
     lost: int
     torn: int
-    settled: int
+    resolved: int
     depth: int
     backlog_bytes: int
 
@@ -112,8 +112,8 @@ class Inspection:
     Use it as a context manager or call `close` to release its file descriptor.
 
     `meta`, `control`, `cursor`, `acks` and `options` are a snapshot taken at construction. Items
-    are read on demand, so items that a running consumer has settled since then may be omitted.
-    After `items` is exhausted, `unreadable` is the number of unsettled items that were corrupt or
+    are read on demand, so items that a running consumer has resolved since then may be omitted.
+    After `items` is exhausted, `unreadable` is the number of unresolved items that were corrupt or
     missing.
     """
 
@@ -190,17 +190,17 @@ class Inspection:
         names = (*layout.CONSUMER_COUNTERS, "full_items", "dropped_items")
         return {**self.cursor.totals, **{name: getattr(self.cursor, name) for name in names}}
 
-    def scan(self, *, deep: bool = False, settled: bool = False) -> Scan:
-        """Return an iterable over the frames of the segments that may have unsettled items.
+    def scan(self, *, deep: bool = False, resolved: bool = False) -> Scan:
+        """Return an iterable over the frames of the segments that may have unresolved items.
 
         Args:
             deep: Verify the checksum of every body.
-            settled: Include all other segment files too.
+            resolved: Include all other segment files too.
         """
-        return Scan(self.source, deep, settled)
+        return Scan(self.source, deep, resolved)
 
     def counts(self) -> Counts:
-        """Count the unsettled items by scanning their frame headers.
+        """Count the unresolved items by scanning their frame headers.
 
         Bodies are normally not verified, so an item with a corrupt body counts as ready. Use
         `verify` to count such items as corrupt.
@@ -214,24 +214,24 @@ class Inspection:
         tally = Tally(self.acks)
         for frame in self.scan():
             tally.add(frame)
-        return tally.counts(self.acks.settled_in_window())
+        return tally.counts(self.acks.resolved_in_window())
 
     def items(self, from_seq: int | None = None, unacked_only: bool = True) -> Iterator[Record]:
-        """Yield the intact items in sequence order. By default, settled items are omitted.
+        """Yield the intact items in sequence order. By default, resolved items are omitted.
 
-        Items that fail their checksum are skipped. The unsettled ones are counted in `unreadable`,
+        Items that fail their checksum are skipped. The unresolved ones are counted in `unreadable`,
         and `verify` lists them.
 
         Args:
             from_seq: Skip items with a lower sequence number.
-            unacked_only: If false, include settled items that are still on disk.
+            unacked_only: If false, include resolved items that are still on disk.
 
         Raises:
             OSError: A segment cannot be read.
         """
         seen = array("q")  # Hashes of the IDs take far less memory than the IDs.
         for record in self._records(
-            self.scan(settled=not unacked_only), from_seq or 0, unacked_only
+            self.scan(resolved=not unacked_only), from_seq or 0, unacked_only
         ):
             seen.append(hash(record.id))
             yield record
@@ -267,19 +267,19 @@ class Inspection:
         acks, new, mask = self.acks, tuple.__new__, layout.MASK64
         unread, counted = acks.unread_from, acks.unmarked_attempts()
         data, base, stop, seed, prefix, prefix_epoch = b"", 0, 0, 0, "", -1
-        all_settled = acks.window_start if unacked_only and acks.held_items == 0 else 0
-        scan.skip_below(max(from_seq, all_settled))
+        all_resolved = acks.window_start if unacked_only and acks.held_items == 0 else 0
+        scan.skip_below(max(from_seq, all_resolved))
         try:
             for frame in scan:
                 kind, seq, _, generation, offset, _, length, ext, _, put_at, state, epoch = frame
                 if 0 <= seq < from_seq:
                     continue
                 if kind != ITEM:
-                    if kind in (CORRUPT, LOST, LOST_HELD) and frame.unsettled(acks):
+                    if kind in (CORRUPT, LOST, LOST_HELD) and frame.unresolved(acks):
                         unreadable.append(frame)
                     continue
-                settled = seq < unread and acks.settled(seq, state)
-                if settled and unacked_only:
+                resolved = seq < unread and acks.resolved(seq, state)
+                if resolved and unacked_only:
                     continue
                 if segment is None or segment.generation != generation:
                     if segment is not None:
@@ -296,21 +296,21 @@ class Inspection:
                 body = data[at + layout.FRAME_HEADER : at + size]
                 body_seed = (seed + offset * layout.SEED_OFFSET + seq * layout.SEED_SEQ) & mask
                 if offset + size > stop or xxh64(body, body_seed) != _BODY_HASH(data, at)[0]:
-                    if not settled:
+                    if not resolved:
                         unreadable.append(frame)
                     continue
                 if epoch != prefix_epoch:
                     prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
                 record = new(Record, (
                     seq, epoch, f"{prefix}{seq}", put_at / 1e9, None, counted.get(seq, 0), {}, body,
-                    "settled" if settled else "ready", generation, offset, {},
+                    "resolved" if resolved else "ready", generation, offset, {},
                 ))  # fmt: skip
                 plain = not ext and state & 0xFF == layout.READY
                 yield record if plain else self._with_metadata(record, frame)
         finally:
             if segment is not None:
                 segment.close()
-        self.unreadable = self._still_unsettled(unreadable)
+        self.unreadable = self._still_unresolved(unreadable)
 
     def _with_metadata(self, plain: Record, frame: Frame) -> Record:
         """Return a copy of `plain` with its original ID, due time, attempts and headers.
@@ -348,12 +348,12 @@ class Inspection:
             return stored + inherited  # A cursor of format 1 lists only the item's own attempts.
         return stored or inherited
 
-    def _still_unsettled(self, frames: list[Frame]) -> int:
-        """Count the items in `frames` that are still unsettled, using a new snapshot."""
+    def _still_unresolved(self, frames: list[Frame]) -> int:
+        """Count the items in `frames` that are still unresolved, using a new snapshot."""
         if not frames or not self.trusted:
-            return sum(frame.unsettled(self.acks) for frame in frames)
+            return sum(frame.unresolved(self.acks) for frame in frames)
         with Inspection(self.path) as later:
-            return sum(frame.still_unsettled(self.acks, later.acks) for frame in frames)
+            return sum(frame.still_unresolved(self.acks, later.acks) for frame in frames)
 
 
 def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspection:
@@ -380,7 +380,7 @@ def inspect(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> Inspec
 
 
 class Tally:
-    """Accumulates the number of unsettled items for each kind of frame."""
+    """Accumulates the number of unresolved items for each kind of frame."""
 
     def __init__(self, acks: Acks) -> None:
         """Start with all counts at zero."""
@@ -388,42 +388,42 @@ class Tally:
         kinds = ITEM, GAP, CLAIMED, CORRUPT, LOST, LOST_HELD, TORN, SKIPPED
         self._pending = dict.fromkeys(kinds, 0)
         self.backlog_bytes = 0
-        self.settled = 0
+        self.resolved = 0
         self.epoch = 0
 
     def add(self, frame: Frame) -> int:
-        """Count a frame and return the number of unsettled items in it."""
+        """Count a frame and return the number of unresolved items in it."""
         self.epoch = frame.epoch
-        pending = frame.unsettled(self._acks)
+        pending = frame.unresolved(self._acks)
         if pending:
             self._pending[frame.kind] += pending
             self.backlog_bytes += frame.extent if frame.kind != TORN else 0
         else:
-            self.settled += frame.span
+            self.resolved += frame.span
         return pending
 
-    def settle(self, frame: Frame, pending: int) -> None:
-        """Correct the counts for an added frame that now has only `pending` unsettled items."""
-        before = frame.unsettled(self._acks)
+    def correct(self, frame: Frame, pending: int) -> None:
+        """Correct the counts for an added frame that now has only `pending` unresolved items."""
+        before = frame.unresolved(self._acks)
         self._pending[frame.kind] -= before - pending
         if not pending:
             self.backlog_bytes -= frame.extent
-            self.settled += frame.span
+            self.resolved += frame.span
 
     def include(self, other: Tally) -> None:
         """Add the counts of another tally to this one."""
         for kind, pending in other._pending.items():
             self._pending[kind] += pending
         self.backlog_bytes += other.backlog_bytes
-        self.settled += other.settled
+        self.resolved += other.resolved
 
     @property
     def skipped(self) -> int:
-        """The number of unsettled items that were not checked. They count as ready."""
+        """The number of unresolved items that were not checked. They count as ready."""
         return self._pending[SKIPPED]
 
-    def counts(self, settled: int) -> Counts:
-        """Return the totals, using `settled` as the number of settled items."""
+    def counts(self, resolved: int) -> Counts:
+        """Return the totals, using `resolved` as the number of resolved items."""
         pending = self._pending
         return Counts(
             ready=pending[ITEM] + pending[SKIPPED],
@@ -432,7 +432,7 @@ class Tally:
             corrupt=pending[CORRUPT],
             lost=pending[LOST] + pending[LOST_HELD],
             torn=pending[TORN],
-            settled=settled,
+            resolved=resolved,
             depth=sum(pending.values()) - pending[TORN],
             backlog_bytes=self.backlog_bytes,
         )

@@ -1,7 +1,7 @@
 """Derive lower bounds on the accepted data from a control file that is no longer current.
 
 A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power cut occurred, so every unsettled item for which a put
+copied, or one record is corrupt), no power cut occurred, so every unresolved item for which a put
 allocated space must exist. If the file dates from an earlier boot, only the items covered by a
 completed flush must exist.
 """
@@ -22,12 +22,12 @@ class LossBounds(NamedTuple):
     Attributes:
         position: Data before this position cannot have been lost to a power cut.
         accepted: The lifetime total of accepted items.
-        settled: The lifetime total of settled items, or -1 if unknown.
+        resolved: The lifetime total of resolved items, or -1 if unknown.
     """
 
     position: int
     accepted: int
-    settled: int
+    resolved: int
 
 
 def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
@@ -43,10 +43,10 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     tails = _valid_copies(values["tail"], layout.TAIL)
     consumers = _valid_copies(values["consumer_record"], layout.CONSUMER_RECORD)
     accepted = max((tail["items"] for tail in tails), default=0)
-    settled = max((consumer["totals"][0] for consumer in consumers), default=-1)
+    resolved = max((consumer["totals"][0] for consumer in consumers), default=-1)
     if not this_boot:
-        return LossBounds(0, min(accepted, values["durable_items"]), settled)
-    return LossBounds(max((tail["position"] for tail in tails), default=0), accepted, settled)
+        return LossBounds(0, min(accepted, values["durable_items"]), resolved)
+    return LossBounds(max((tail["position"] for tail in tails), default=0), accepted, resolved)
 
 
 def _valid_copies(data: bytes, record: layout.Layout) -> list[dict[str, Any]]:

@@ -3,7 +3,7 @@
 A roll record is written when producers start using a segment. It stores the segment's first
 sequence number and the end of the previous segment. The durable watermark is the position up to
 which data is known to be flushed. The window start is the first item in the consumer's bitmap of
-acks, and a held item is an unsettled item before it. Padding is a filler frame without an item.
+acks, and a held item is an unresolved item before it. Padding is a filler frame without an item.
 
 Invariants:
 
@@ -13,9 +13,9 @@ W1  A frame is an item if it is not a gap and its checksums are valid for this q
 W2  A frame whose sequence number does not exceed the previous one is stale and is ignored.
 W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a live
     claim, so one corrupt frame does not hide later ones. If padding directly precedes the match,
-    the scan resumes at the padding, which replaces items that are already settled.
+    the scan resumes at the padding, which replaces items that are already resolved.
 W4  Missing sequence numbers count as lost only where bytes are unreadable. Numbers missing between
-    adjacent frames were settled by a repair, which leaves padding.
+    adjacent frames were resolved by a repair, which leaves padding.
 W5  If the control file is current, the scan ends at its tail position.
 W6  If the control file is not current, a frame above the durable watermark that is not an item may
     be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
@@ -27,7 +27,7 @@ W8  The search after an invalid header never skips the position of the window st
 W9  If the control file is not current, the scan applies the rules of rebuild_scan.c in the same
     order, so both count the same items as torn. A segment is discarded unless it contains a valid
     item or a gap, or starts with a published frame.
-W10 Below the window start, only held items are unsettled and a missing segment is not a loss. If
+W10 Below the window start, only held items are unresolved and a missing segment is not a loss. If
     the scan finds fewer held items than the consumer counted, the others are reported as lost.
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
     crosses neither the window start nor, if the control file is not current, the durable watermark.
@@ -51,10 +51,10 @@ from mpqueue.reader.segment_scan import SegmentScan
 class Scan:
     """An iterable over the frames of a queue, including placeholders for missing items.
 
-    Settled frames in the scanned segments are included.
+    Resolved frames in the scanned segments are included.
     """
 
-    def __init__(self, source: Source, deep: bool, settled: bool) -> None:
+    def __init__(self, source: Source, deep: bool, resolved: bool) -> None:
         """List the segments. See `Inspection.scan` for the arguments."""
         names = list_segments(source.directory)
         if source.control is None:
@@ -72,7 +72,7 @@ class Scan:
         self.tail_generation = self._tail[0] if self._tail is not None else None
         self._nothing_left, self._window_position = False, source.acks.window_position
         self.window_generation = layout.position_parts(source.acks.window_position)[0]
-        first_generation = 0 if settled else self.window_generation
+        first_generation = 0 if resolved else self.window_generation
         self._detached = [
             generation
             for generation in names
@@ -127,13 +127,13 @@ class Scan:
             if frame.seq >= unread:
                 pending += frame.span
             elif frame.kind == SKIPPED:
-                pending += acks.unsettled(frame.seq, frame.span)
+                pending += acks.unresolved(frame.seq, frame.span)
                 held_skipped |= frame.seq < acks.window_start
             elif frame.seq >= acks.window_start or frame.kind in (LOST, TORN):
-                pending += acks.unsettled(frame.seq, frame.span)
+                pending += acks.unresolved(frame.seq, frame.span)
                 if frame.seq < acks.window_start and frame.extent:
                     unreadable = unreadable or frame
-            elif not acks.settled(frame.seq, frame.state):
+            elif not acks.resolved(frame.seq, frame.state):
                 held += 1
             yield frame
         missing = max(0, (acks.held_items or 0) - held)
@@ -145,7 +145,7 @@ class Scan:
             yield Frame(LOST_HELD, -1, missing, *place, 0, epoch=self._epoch)
 
     def _detached_frames(self) -> Iterator[Frame]:
-        """Yield the frames of the old segments that are kept because they have unsettled items.
+        """Yield the frames of the old segments that are kept because they have unresolved items.
 
         These segments precede the one in which the ack window starts.
         """
@@ -231,9 +231,9 @@ class Scan:
                 if segment.size < layout.SEGMENT_FIRST:
                     continue
                 inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
-                settled = inside or generation < window_generation
+                resolved = inside or generation < window_generation
                 window_at = window_offset if inside else 0
-                last_seq = -1 if settled else expected - 1
+                last_seq = -1 if resolved else expected - 1
                 scan = self._scan(segment, last_seq, window_at, segment.size)
                 scan.epoch = roll.epoch if roll is not None else epoch
                 frames = iter(scan)
@@ -322,7 +322,7 @@ class Scan:
         """Yield LOST frames for the items that are missing after the last frame.
 
         A current control file gives the exact range. Otherwise the number of missing items is the
-        stored count of unsettled items minus the `pending` items that the scan found. Sequence
+        stored count of unresolved items minus the `pending` items that the scan found. Sequence
         numbers cannot be subtracted here, because a new epoch skips some.
         """
         source = self._source
@@ -335,19 +335,19 @@ class Scan:
                 return
         else:
             cursor, until = source.cursor, source.durable_position()
-            accepted, settled = source.loss_bounds.accepted, source.loss_bounds.settled
+            accepted, resolved = source.loss_bounds.accepted, source.loss_bounds.resolved
             if cursor is not None:
                 self.next_seq = max(expected, cursor.next_seq)
                 accepted = max(cursor.durable_items, accepted)
-                settled = cursor.totals["settled_items"]
-            missing = accepted - settled - pending if settled >= 0 else 0
+                resolved = cursor.totals["resolved_items"]
+            missing = accepted - resolved - pending if resolved >= 0 else 0
             if missing <= 0 and self._all_segments_missing():
                 missing = 1
             expected = end_seq = max(expected, source.acks.window_start)
-            # Settled items are not lost, so extend the range until it contains `missing` unsettled
-            # items.
+            # Resolved items are not lost, so extend the range until it contains `missing`
+            # unresolved items.
             while missing > 0:
-                found = source.acks.unsettled(end_seq, missing)
+                found = source.acks.unresolved(end_seq, missing)
                 end_seq += missing
                 missing -= found
         if end_seq > expected:
@@ -358,7 +358,7 @@ class Scan:
 
         The number of items in that newer segment is unknown, so the caller reports one lost item.
         """
-        used = self._source.meta.generation_mark - layout.GENERATION_BLOCK
+        used = self._source.meta.generation_high_water - layout.GENERATION_BLOCK
         position = max(self._source.durable_position(), self._window_position)
         return self._nothing_left and used > max(0, layout.position_parts(position)[0])
 
@@ -367,7 +367,7 @@ def start_after_detached(source: Source) -> tuple[int, int] | None:
     """Infer the sequence number and position of the start of the ack window from the segments.
 
     This is for a queue whose cursor file is lost. A segment is flagged as detached if the window
-    moved past it while it had unsettled items, so the window starts after the last such segment.
+    moved past it while it had unresolved items, so the window starts after the last such segment.
     Return None if there is none.
     """
     following, seq = 0, 0

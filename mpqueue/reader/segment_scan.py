@@ -93,7 +93,7 @@ class SegmentScan:
         for frame in self._frames():
             flags, seq = frame.flags, frame.seq
             if batch and (flags & first or not flags & member or seq != following):
-                yield from self._resolve_batch(batch)
+                yield from self._finish_batch(batch)
                 batch.clear()
             if not flags & member:
                 yield frame
@@ -101,9 +101,9 @@ class SegmentScan:
             batch.append(frame)
             following = seq + 1
             if flags & last:
-                yield from self._resolve_batch(batch)
+                yield from self._finish_batch(batch)
                 batch.clear()
-        yield from self._resolve_batch(batch)
+        yield from self._finish_batch(batch)
 
     def _frames(self) -> Iterator[Frame]:
         """Yield frames without regard to batches. The common case is inlined for speed."""
@@ -358,7 +358,7 @@ class SegmentScan:
         seed = self._seed + offset * layout.SEED_OFFSET + values[1] * layout.SEED_SEQ
         return xxh64(body, seed & layout.MASK64) == body_hash
 
-    def _resolve_batch(self, batch: list[Frame]) -> list[Frame]:
+    def _finish_batch(self, batch: list[Frame]) -> list[Frame]:
         """Return the frames of one atomic put, reclassified so that an incomplete put has no items.
 
         The first frame is published last, so it normally determines the state of the batch. After a
@@ -378,7 +378,7 @@ class SegmentScan:
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
         """Return `batch`, with its items changed to TORN or GAP if a power cut broke it.
 
-        A settled item shows that the batch was once complete, so the items after it are kept.
+        A resolved item shows that the batch was once complete, so the items after it are kept.
         """
         result = list(batch)
         passed = self._source.acks.passed
@@ -496,7 +496,7 @@ class SegmentScan:
             return
         seqs = words[1::4][:count]
         sizes = words[2::4][:count]
-        max_seq = max(self._source.meta.seq_mark, self.last_seq + 1)
+        max_seq = max(self._source.meta.seq_high_water, self.last_seq + 1)
         total = (sizes & 0xFFFFFFFF) + ((sizes >> 32) & 0xFFFF)
         fits = seqs >= numpy.uint64(self.last_seq + 1)
         fits &= (seqs <= numpy.uint64(max_seq)) & (total < numpy.uint64(self._segment.size))

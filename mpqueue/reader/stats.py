@@ -56,7 +56,7 @@ class SegmentState(NamedTuple):
 
     `state` is one of:
 
-    - "settled": all its items are settled, but it is retained (`retain`) or not reclaimed yet.
+    - "resolved": all its items are resolved, but it is retained (`retain`) or not reclaimed yet.
     - "held": the ack window has passed it, but it remains because it has held items.
     - "reserved": it is between the window start and the consumer's read position.
     - "ready": its items are waiting for delivery.
@@ -82,8 +82,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         return None
     values, tail, consumer = control.values, control.tail, control.consumer
     totals = {name: value for name, value in control.totals.items() if name != "torn_items"}
-    depth = max(0, tail["items"] - totals["settled_items"])
-    backlog = max(0, tail["bytes"] - totals["settled_bytes"])
+    depth = max(0, tail["items"] - totals["resolved_items"])
+    backlog = max(0, tail["bytes"] - totals["resolved_bytes"])
     member_stats = _member_stats(view, control)
     # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat
     # them as zero in that case.
@@ -139,14 +139,14 @@ def read_stats(view: Inspection) -> stats.Stats | None:
 
 
 def read_floor(view: Inspection) -> int:
-    """Return `Stats.floor`, the lowest unsettled sequence number.
+    """Return `Stats.floor`, the lowest unresolved sequence number.
 
     This scans the frames below the ack window, and returns the start of the window if all of them
-    are settled.
+    are resolved.
     """
     start = view.acks.window_start
     below = takewhile(lambda frame: 0 <= frame.seq < start, view.scan())
-    held = (frame.seq for frame in below if not view.acks.settled(frame.seq, frame.state))
+    held = (frame.seq for frame in below if not view.acks.resolved(frame.seq, frame.state))
     return next(held, start)
 
 
@@ -193,7 +193,7 @@ def _free_in_segments(control: Control, average: int) -> int:
             free = max(0, (size & ~_CORRUPT) - offset)
     if unused <= 0:
         return free
-    # Settled segments count as free, because the consumer reclaims them before they are needed.
+    # Resolved segments count as free, because the consumer reclaims them before they are needed.
     unused += max(0, layout.position_parts(control.consumer["window_position"])[0] - oldest)
     per_segment: int = max(values["segment_size"] - layout.SEGMENT_FIRST, average)
     return free + unused * per_segment
@@ -252,7 +252,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
         if generation >= tail:
             return "written" if generation == tail else "prepared"
         if generation < window:
-            return "settled"
+            return "resolved"
         return "reserved" if in_flight and generation <= read else "ready"
 
     live, kept = _files(control)
@@ -349,7 +349,7 @@ def _ring(control: Control, generations: range, code: int) -> Iterator[tuple[int
 
 
 def _detached(path: Path, control: Control) -> Iterator[tuple[int, int]]:
-    """Yield the generation and size of each old segment that remains for its unsettled items."""
+    """Yield the generation and size of each old segment that remains for its unresolved items."""
     if not control.values["held_segments"]:
         return
     for generation, name in list_segments(path).items():

@@ -1,7 +1,7 @@
-"""Check the files of a queue for corruption and recount its unsettled items.
+"""Check the files of a queue for corruption and recount its unresolved items.
 
 A running consumer can reclaim a segment while it is being read. The acks are therefore read again
-after the scan, and only items that are still unsettled are reported as lost.
+after the scan, and only items that are still unresolved are reported as lost.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ _PREALLOCATED = (
 class SegmentCount(NamedTuple):
     """The item counts of one segment, as defined by `Counts`.
 
-    `items` includes ready and claimed frames. Unlike `Counts.settled`, `settled` also includes the
-    frames below the ack window. `size` is the file size in bytes.
+    `items` includes ready and claimed frames. Unlike `Counts.resolved`, `resolved` also includes
+    the frames below the ack window. `size` is the file size in bytes.
     """
 
     generation: int
     size: int
     epoch: int
     items: int
-    settled: int
+    resolved: int
     gaps: int
     corrupt: int
     lost: int
@@ -63,7 +63,7 @@ class Report(NamedTuple):
         deep: Whether every body in the scanned segments was verified.
         findings: The problems and observations, most severe first.
         counts: The item counts computed from the frames. Dead letters are not included.
-        segments: The counts for each scanned segment. Fully settled old segments may be omitted.
+        segments: The counts for each scanned segment. Fully resolved old segments may be omitted.
         stated: The depth and backlog size recorded in the control file, if it is trusted.
     """
 
@@ -123,7 +123,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
 
     Args:
         path: The queue directory.
-        deep: Verify the body of every unsettled item. If false, bodies are verified only where a
+        deep: Verify the body of every unresolved item. If false, bodies are verified only where a
             crash or a power cut may have left them incomplete, which is faster.
 
     Returns:
@@ -145,7 +145,7 @@ def verify(path: str | bytes | os.PathLike[str] | os.PathLike[bytes], deep: bool
 def verify_sample(path: str | os.PathLike[str]) -> tuple[Report, int]:
     """Like `verify` with `deep=False`, but check only the oldest items if the backlog is large.
 
-    Missing segment files are still found. Return the report and the number of unsettled items,
+    Missing segment files are still found. Return the report and the number of unresolved items,
     including dead letters, that were not checked. The report counts those items as ready.
     """
     return _check(path, deep=False, sample=True)
@@ -198,18 +198,18 @@ def _check(
         findings += _check_bounds(inspection, scan)
         later, moved = _reread_acks(inspection)
         needed = {number for number, tally in tallies.items() if tally.backlog_bytes and not moved}
-        findings = [finding for finding in findings if not _is_settled(finding, later, needed)]
+        findings = [finding for finding in findings if not _is_resolved(finding, later, needed)]
         absent = _missing_segments(scan)
         for frame, pending in bad:
-            still = frame.still_unsettled(inspection.acks, later) if pending and moved else pending
+            still = frame.still_unresolved(inspection.acks, later) if pending and moved else pending
             if still != pending:
-                tallies[frame.generation].settle(frame, still)
+                tallies[frame.generation].correct(frame, still)
             if still or not pending:
                 findings += _frame_finding(frame, still, absent)
         total = Tally(inspection.acks)
         for tally in tallies.values():
             total.include(tally)
-        counts = total.counts(inspection.acks.settled_in_window())
+        counts = total.counts(inspection.acks.resolved_in_window())
         stated = _control_counters(inspection)
         if not moved and not total.skipped:
             findings += _compare(counts, stated)
@@ -259,7 +259,7 @@ def _frame_finding(frame: Frame, pending: int, absent: Mapping[int, int]) -> lis
         text = f"{items} gone because the file is missing or truncated"
     severity = "note"
     if not pending:
-        text += "; only settled items are affected"
+        text += "; only resolved items are affected"
     elif frame.kind == TORN:
         text += (
             f"; {count(pending, 'item', 'were')} not known to be flushed when the system stopped; "
@@ -352,13 +352,13 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
             text = "was truncated or overwritten; " + _PREALLOCATED
             findings.append(Finding("warning", name, -1, -1, text))
         elif not segment.valid:
-            text = "has no valid static header, but contains no unsettled items"
+            text = "has no valid static header, but contains no unacked items"
             findings.append(Finding("note", name, -1, -1, text))
         segment.close()
     control = inspection.source.control
-    if control is not None and control.tail["next_seq"] > meta.seq_mark:
+    if control is not None and control.tail["next_seq"] > meta.seq_high_water:
         # The high-water mark may have been raised since the meta file was read, so read it again.
-        high_water_mark = read_meta(inspection.path)[0].seq_mark
+        high_water_mark = read_meta(inspection.path)[0].seq_high_water
         if control.tail["next_seq"] > high_water_mark:
             text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
             findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
@@ -373,14 +373,14 @@ def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[
     result = []
     for generation in sorted(sizes.keys() | (tallies.keys() - {0})):
         tally = tallies.get(generation, Tally(acks))
-        counts = tally.counts(tally.settled)
+        counts = tally.counts(tally.resolved)
         result.append(
             SegmentCount(
                 generation=generation,
                 size=sizes.get(generation, 0),
                 epoch=tally.epoch,
                 items=counts.ready + counts.claimed,
-                settled=counts.settled,
+                resolved=counts.resolved,
                 gaps=counts.gaps,
                 corrupt=counts.corrupt,
                 lost=counts.lost,
@@ -409,11 +409,11 @@ def _reread_acks(inspection: Inspection) -> tuple[Acks, bool]:
         return later.acks, moved
 
 
-def _is_settled(finding: Finding, later: Acks, needed: Container[int]) -> bool:
-    """Return whether a finding can be omitted because its segment has no unsettled items.
+def _is_resolved(finding: Finding, later: Acks, needed: Container[int]) -> bool:
+    """Return whether a finding can be omitted because its segment has no unresolved items.
 
     The segment must be below the ack window of `later` and must not be in `needed`, the generations
-    in which the scan found unsettled items.
+    in which the scan found unresolved items.
     """
     match = SEGMENT_NAME.fullmatch(finding.file)
     if match is None or int(match[1]) in needed:
@@ -427,8 +427,8 @@ def _control_counters(inspection: Inspection) -> dict[str, int]:
     if control is None:
         return {}
     return {
-        "depth": max(0, control.tail["items"] - control.totals["settled_items"]),
-        "backlog_bytes": max(0, control.tail["bytes"] - control.totals["settled_bytes"]),
+        "depth": max(0, control.tail["items"] - control.totals["resolved_items"]),
+        "backlog_bytes": max(0, control.tail["bytes"] - control.totals["resolved_bytes"]),
     }
 
 
@@ -448,7 +448,7 @@ def _compare(counts: Counts, stated: Mapping[str, int]) -> list[Finding]:
             if name == "depth" and counted < value:
                 severity = "error"
                 text += (
-                    f": {count(value - counted, 'unsettled item', 'are')} missing from the "
+                    f": {count(value - counted, 'unacked item', 'are')} missing from the "
                     "segment files"
                 )
             findings.append(Finding(severity, "control", -1, -1, text))

@@ -66,5 +66,5 @@ def stats_of(queue: StoreQueue[Any]) -> Stats:
             now["oldest_age_ns"] = max(0, time.time_ns() - entry.enqueued_at)
     now["ready_items"] = max(0, now["depth"] - now["reserved_items"] - now["delayed_items"])
     now["floor_lag_items"] = now["next_seq"] - now["floor"]
-    now["settled_items"] = now["acked_items"] + now["skipped_items"]
+    now["resolved_items"] = now["acked_items"] + now["skipped_items"]
     return from_native(now)

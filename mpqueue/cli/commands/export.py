@@ -1,6 +1,6 @@
 """`mpqueue export`: write the unacked items to stdout without modifying the queue.
 
---settled adds the acked items that are still on disk. Dead letters are not included.
+--resolved adds the acked items that are still on disk. Dead letters are not included.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_path(parser)
     arguments.add_start(parser)
     parser.add_argument(
-        "--settled", action="store_true", help="include acked items that are still on disk"
+        "--resolved", action="store_true", help="include acked items that are still on disk"
     )
     framing.add_format(parser, "jsonl", export=True)
     parser.add_argument(
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
             )
         decryptor = key_file.reader(view, args.key_file)
         encode = export_format.encoder(args.format, view.meta.uuid, codec)
-        for stored in view.items(args.start, unacked_only=not args.settled):
+        for stored in view.items(args.start, unacked_only=not args.resolved):
             try:
                 record = key_file.decrypted(stored, decryptor) if decryptor else stored
             except CodecError as error:

@@ -52,7 +52,7 @@ def run(args: argparse.Namespace) -> int:
             ("corrupt", counts.corrupt),
             ("lost", counts.lost),
             ("torn before flush", counts.torn),
-            ("acked out of order", counts.settled),
+            ("acked out of order", counts.resolved),
             ("segments", len(report.segments)),
         ]
     )

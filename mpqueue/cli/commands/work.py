@@ -198,12 +198,12 @@ class _Monitor(supervision.ServiceMonitor):
         if (now := time.monotonic()) >= self._refresh_at:
             self._refresh_at = now + _REFRESH_S
             stats = self._queue.stats()
-            settled = summary.done + summary.dead_lettered
+            finished = summary.done + summary.dead_lettered
             delayed = f" ({stats.delayed_items} delayed)" if stats.delayed_items else ""
             self._progress.update(
                 self._task,
-                completed=settled,
-                total=settled + stats.depth,
+                completed=finished,
+                total=finished + stats.depth,
                 description=f"{stats.depth} left{delayed}; {summary}",
                 refresh=True,
             )

@@ -45,7 +45,7 @@ _STATES = (
     ("delayed", "delayed_items", "--b"),
 )
 _CELLS = {
-    "settled": "--d",
+    "resolved": "--d",
     "held": "--c",
     "reserved": "--c",
     "ready": "--a",

@@ -28,7 +28,7 @@ RATES = (
 """The counters of Stats that are reported as rates."""
 
 SEGMENT_LABELS = {
-    "settled": "settled",
+    "resolved": "acked",
     "held": "with held items",
     "reserved": "in flight",
     "ready": "ready",

@@ -24,7 +24,7 @@ from mpqueue.cli.support import output
 from mpqueue.cli.support.signals import SignalPipe
 
 CELLS = {
-    "settled": ("s", "dim"),
+    "resolved": ("a", "dim"),
     "held": ("h", "yellow"),
     "reserved": ("r", "yellow"),
     "ready": ("#", "cyan"),

@@ -160,7 +160,7 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
         with mpqueue.inspect(parent) as parent_view:
             return reader(parent_view, key_file)
     aes = codec(name, key_file)
-    key_state = (meta.files_uuid, name, meta.keys, meta.dedup_mask)
+    key_state = (meta.files_uuid, name, meta.encryption_keys, meta.dedup_mask)
     aes.ring.verify(key_state, path)
     return Decryptor(aes.bind(meta.files_uuid), FieldCipher(aes.ring, key_state))
 

@@ -1,9 +1,9 @@
-/* ack.c - Settle items in any order.
+/* ack.c - Resolve items in any order.
  *
  * Delivery is at least once: a delivered item stays in the queue until it is acked, so if the
  * consumer dies, the next one receives its unacked items.
  *
- * An item is settled when it is acked, skipped, lost, or found to be a gap. Settlements accumulate
+ * An item is resolved when it is acked, skipped, lost, or found to be a gap. The changes accumulate
  * in consumer->record. The control file has two copies of that record, of which one is active. A
  * commit writes the inactive copy and then makes it active. ack/inflight.h defines the other terms.
  *
@@ -14,7 +14,7 @@
  * I2. Each word of the ack window holds 32 ack bits and a tag, which identifies their sequence
  *     numbers. The word's bitwise complement is stored next to it as a check. If the tag or the
  *     complement does not match, the items count as not acked and are redelivered.
- * I3. The queue depth (claimed items minus settled items) is exact after every commit.
+ * I3. The queue depth (claimed items minus resolved items) is exact after every commit.
  *
  * The Spin model is tests/models/spin/cursor.pml. */
 #include "ack/ack.h"
@@ -42,12 +42,12 @@ static MPQ_INLINE void write_record(struct mpq_consumer *consumer)
     consumer->record_open = false;
 }
 
-void mpq_settle_commit(struct mpq_consumer *consumer)
+void mpq_resolve_commit(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
-    /* If an unsettled item cannot be moved out of the ack window (see held.c), the window start
+    /* If an unresolved item cannot be moved out of the ack window (see held.c), the window start
      * stays at that item, and a later commit tries again. */
     (void)mpq_window_advance(consumer, 0, NULL);
     if (!consumer->record_open && !consumer->record_changed)
@@ -72,7 +72,7 @@ mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
     if (MPQ_LIKELY(mpq_in_window(consumer, seq)))
         return MPQ_OK;
     const mpq_status status = mpq_window_advance(consumer, seq, error);
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     return status;
 }
 
@@ -93,26 +93,26 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
     record->word_value |= 1ULL << (seq & 31);
 }
 
-/* Changes an entry that has a mark, is in a heap or is being moved to MPQ_ENTRY_SETTLED, and
+/* Changes an entry that has a mark, is in a heap or is being moved to MPQ_ENTRY_RESOLVED, and
  * updates the heaps and counts that include it. The caller updates the totals. */
-static MPQ_NOINLINE void settle_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
+static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;
     if (before == MPQ_ENTRY_DELAYED) {
-        mpq_delay_end(consumer, entry, MPQ_ENTRY_SETTLED);
+        mpq_delay_end(consumer, entry, MPQ_ENTRY_RESOLVED);
         return;
     }
     if (before == MPQ_ENTRY_MOVING)
         mpq_count_moving(consumer, -1);
     if (entry->heap_index != 0)
         mpq_heap_remove(mpq_heap_of(consumer, entry), entry);
-    entry->state = MPQ_ENTRY_SETTLED;
+    entry->state = MPQ_ENTRY_RESOLVED;
     if (entry->held)
         mpq_held_update(consumer, entry, before);
 }
 
-void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
-                enum mpq_settle_kind kind)
+void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
+                 enum mpq_resolve_kind kind)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_consumer_snapshot *record = &consumer->record;
@@ -125,17 +125,17 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     const bool found = entry->seq == seq;
     /* Storing the mark can raise SIGBUS, so do it before updating the totals. */
     if (found && MPQ_UNLIKELY(entry->marked))
-        mpq_held_write_settled(consumer, entry->position);
+        mpq_held_write_resolved(consumer, entry->position);
     if (MPQ_LIKELY(seq >= record->window_start))
         set_window_bit(consumer, seq);
     struct mpq_totals *totals = &record->totals;
-    totals->settled_items++;
-    totals->settled_bytes += bytes;
+    totals->resolved_items++;
+    totals->resolved_bytes += bytes;
     switch (kind) {
-    case MPQ_SETTLE_ACK: totals->acked_items++; break;
-    case MPQ_SETTLE_GAP: totals->gap_items++; break;
-    case MPQ_SETTLE_SKIP: totals->skipped_items++; break;
-    case MPQ_SETTLE_LOST:
+    case MPQ_RESOLVE_ACK: totals->acked_items++; break;
+    case MPQ_RESOLVE_GAP: totals->gap_items++; break;
+    case MPQ_RESOLVE_SKIP: totals->skipped_items++; break;
+    case MPQ_RESOLVE_LOST:
         totals->lost_items++;
         totals->lost_bytes += bytes;
         break;
@@ -145,8 +145,8 @@ void mpq_settle(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
             mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
         if (MPQ_UNLIKELY(entry->marked || entry->heap_index != 0 ||
                          entry->state == MPQ_ENTRY_MOVING))
-            settle_entry_slow(consumer, entry);
-        entry->state = MPQ_ENTRY_SETTLED;
+            resolve_entry_slow(consumer, entry);
+        entry->state = MPQ_ENTRY_RESOLVED;
     }
     if (MPQ_UNLIKELY(consumer->failures != NULL))
         mpq_failure_remove(consumer, seq);
@@ -169,11 +169,11 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
         consumer->queue->path, (unsigned long long)seq);
 }
 
-/* Acks one delivery. The caller must call mpq_settle_commit() afterward. Returns MPQ_OK, also for a
- * repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has been
- * reused or freed, the token cannot be checked. The result is then MPQ_OK if `seq` is below the
- * limit of an earlier mpq_ack_up_to(), and MPQ_STALE otherwise. */
-static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
+/* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
+ * a repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has
+ * been reused or freed, the token cannot be checked. The result is then MPQ_OK if `seq` is below
+ * the limit of an earlier mpq_ack_up_to(), and MPQ_STALE otherwise. */
+static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (entry->seq != seq)
@@ -181,11 +181,11 @@ static mpq_status settle_one(struct mpq_consumer *consumer, uint64_t seq, uint64
     if (entry->token != (uint32_t)token)
         return MPQ_STALE;
     /* Acks are idempotent. */
-    if (entry->state == MPQ_ENTRY_SETTLED)
+    if (entry->state == MPQ_ENTRY_RESOLVED)
         return MPQ_OK;
     if (entry->state != MPQ_ENTRY_IN_FLIGHT || mpq_lease_is_expired(consumer, entry))
         return MPQ_STALE;
-    mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
+    mpq_resolve(consumer, seq, entry->extent, MPQ_RESOLVE_ACK);
     return MPQ_OK;
 }
 
@@ -206,27 +206,27 @@ static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seq
         if (entry->seq != seqs[done] || entry->token != (uint32_t)tokens[done] ||
             entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index != 0 || entry->marked)
             break;
-        entry->state = MPQ_ENTRY_SETTLED;
+        entry->state = MPQ_ENTRY_RESOLVED;
         word |= 1ULL << (seqs[done] & 31);
         bytes += entry->extent;
     }
     record->word_value = word;
-    record->totals.settled_items += done;
+    record->totals.resolved_items += done;
     record->totals.acked_items += done;
-    record->totals.settled_bytes += bytes;
+    record->totals.resolved_bytes += bytes;
     mpq_count_in_flight(consumer, -(int64_t)done, -(int64_t)bytes);
     return done;
 }
 
 /* Acks every delivery that is not stale. Counts the stale ones in *bad, and flags them in `stale`
  * unless it is NULL. Returns the seq of the first stale one, or 0 if there is none. */
-static MPQ_NOINLINE uint64_t settle_many(struct mpq_consumer *consumer, const uint64_t *seqs,
-                                         const uint64_t *tokens, uint32_t count, uint32_t *bad,
-                                         bool *stale)
+static MPQ_NOINLINE uint64_t resolve_many(struct mpq_consumer *consumer, const uint64_t *seqs,
+                                          const uint64_t *tokens, uint32_t count, uint32_t *bad,
+                                          bool *stale)
 {
     uint64_t first_bad = 0;
     for (uint32_t i = 0; i < count; i++) {
-        if (settle_one(consumer, seqs[i], tokens[i]) != MPQ_OK) {
+        if (resolve_one(consumer, seqs[i], tokens[i]) != MPQ_OK) {
             if ((*bad)++ == 0)
                 first_bad = seqs[i];
             if (stale != NULL)
@@ -241,8 +241,8 @@ mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                    struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    status = settle_one(consumer, seq, token);
-    mpq_settle_commit(consumer);
+    status = resolve_one(consumer, seq, token);
+    mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status == MPQ_STALE ? mpq_fail_stale(consumer, seq, false, error) : status;
 }
@@ -254,8 +254,8 @@ mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs, con
     if (stale != NULL)
         memset(stale, 0, count * sizeof *stale);
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const uint64_t first_bad = settle_many(consumer, seqs, tokens, count, &bad, stale);
-    mpq_settle_commit(consumer);
+    const uint64_t first_bad = resolve_many(consumer, seqs, tokens, count, &bad, stale);
+    mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return bad != 0 ? mpq_fail_stale(consumer, first_bad, false, error) : MPQ_OK;
 }
@@ -278,10 +278,10 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
          entry != NULL && entry->seq < seq; entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched &&
             !mpq_lease_is_expired(consumer, entry)) {
-            mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_ACK);
+            mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_ACK);
             ++*acked;
         }
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return MPQ_OK;
 }

@@ -1,6 +1,6 @@
 /* corruption.c - Skip corrupt data, count the items that it contained, and report the loss once.
  *
- * I1. Losses are counted exactly, by sequence number. Numbers that were already settled or never
+ * I1. Losses are counted exactly, by sequence number. Numbers that were already resolved or never
  *     issued do not count.
  * I2. The window start does not pass the start of a lost range until the whole range is counted.
  * I3. Corrupt bytes are quarantined (copied to corrupt/), if space allows, before the consumer
@@ -97,12 +97,12 @@ static uint64_t first_seq_at(struct mpq_consumer *consumer, uint64_t from)
     return first;
 }
 
-/* Settles the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
- * scan at `to`. Seqs that were already settled or never issued are not counted. Returns MPQ_CORRUPT
- * if any item was lost, and MPQ_OK if none was. During a peek, returns MPQ_CORRUPT and records
- * nothing.
+/* Resolves the items [first, next_seq), stored at positions [from, to), as lost, and resumes the
+ * scan at `to`. Seqs that were already resolved or never issued are not counted. Returns
+ * MPQ_CORRUPT if any item was lost, and MPQ_OK if none was. During a peek, returns MPQ_CORRUPT and
+ * records nothing.
  *
- * The item `first` is settled last, so the window start stays there until the whole range is
+ * The item `first` is resolved last, so the window start stays there until the whole range is
  * counted. If this process dies partway through, the next consumer finds the range again and counts
  * the remaining items. */
 static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uint64_t from,
@@ -126,25 +126,25 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
             if (mpq_is_acked(queue, seq) || count_unissued(queue, seq, seq + 1) != 0)
                 continue;
             lost++;
-            mpq_settle(consumer, seq, !first_lost && lost == 1 ? extent : 0, MPQ_SETTLE_LOST);
+            mpq_resolve(consumer, seq, !first_lost && lost == 1 ? extent : 0, MPQ_RESOLVE_LOST);
         }
         if (first_lost) {
             lost++;
-            mpq_settle(consumer, first, extent, MPQ_SETTLE_LOST);
+            mpq_resolve(consumer, first, extent, MPQ_RESOLVE_LOST);
         }
-        /* Items beyond the ack window cannot be settled individually, so add them
+        /* Items beyond the ack window cannot be resolved individually, so add them
          * directly to the totals. */
         const uint64_t beyond = next_seq - seq - count_unissued(queue, seq, next_seq);
         lost += beyond;
-        consumer->record.totals.settled_items += beyond;
+        consumer->record.totals.resolved_items += beyond;
         consumer->record.totals.lost_items += beyond;
-        entry->state = MPQ_ENTRY_SETTLED;
+        entry->state = MPQ_ENTRY_RESOLVED;
         consumer->read_seq = next_seq;
         if (seq < next_seq) /* The window is otherwise empty, so skip to the end of the range. */
             consumer->record.window_start = next_seq - 1;
     }
     consumer->read_position = to;
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));

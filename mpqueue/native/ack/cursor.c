@@ -6,7 +6,7 @@
  * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
  * I2. The state to be written is copied under consumer->mutex, so no ack can change it midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
- * I4. A segment's file is freed only after both slots show that all of its items are settled.
+ * I4. A segment's file is freed only after both slots show that all of its items are resolved.
  * I5. The marks are synced after the state is copied and before the slot is written. */
 #include "ack/cursor.h"
 
@@ -164,7 +164,7 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
         if (rc != 0)
             continue;
-        consumer->slot_settled_marks[i] = head->settled_marks;
+        consumer->slot_committed_mark_number[i] = head->committed_mark_number;
         consumer->slot_position[i] = head->window_position;
         if (head->number >= consumer->cursor_number) {
             consumer->cursor_number = head->number;
@@ -239,14 +239,14 @@ static void snapshot(struct mpq_consumer *consumer)
     head->moved_items = mpq_load(control->moved_items);
     consumer->cursor_activity = activity_count(control);
     head->held_items = record->held_items;
-    head->settled_marks = record->settled_marks;
+    head->committed_mark_number = record->committed_mark_number;
     fill_bitmap(queue, head);
 }
 
 static mpq_status snapshot_guarded(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     snapshot(consumer);
     consumer->cursor_dirty = false;
     MPQ_CONSUMER_UNLOCK(consumer, guard);
@@ -320,7 +320,7 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     consumer->cursor_number = head->number;
     consumer->moves_flushed = head->moved_items;
     consumer->cursor_next = 1 - slot;
-    consumer->slot_settled_marks[slot] = head->settled_marks;
+    consumer->slot_committed_mark_number[slot] = head->committed_mark_number;
     consumer->slot_position[slot] = head->window_position;
     mpq_counter_add(queue->control->cursor_writes, 1);
     return MPQ_OK;
@@ -368,7 +368,7 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     /* Write the other slot too if that may allow a segment to be reclaimed. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
-         consumer->slot_settled_marks[0] != consumer->slot_settled_marks[1]))
+         consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
         status = mpq_cursor_write(consumer, error);
     return status;
 }

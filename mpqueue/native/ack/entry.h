@@ -10,7 +10,7 @@ enum mpq_entry_state {
     MPQ_ENTRY_IN_FLIGHT,
     MPQ_ENTRY_READY,
     MPQ_ENTRY_LOST, /* a corrupt item, or the first of a corrupt range, not yet counted as lost */
-    MPQ_ENTRY_SETTLED,
+    MPQ_ENTRY_RESOLVED,
     MPQ_ENTRY_DELAYED,
     MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
 };
@@ -32,11 +32,11 @@ struct mpq_entry {
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
-/* Returns false for a settled entry, and also for a delayed entry if `active` is true. Returns true
- * for every other entry. */
+/* Returns false for a resolved entry, and also for a delayed entry if `active` is true. Returns
+ * true for every other entry. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
-    return entry->state != MPQ_ENTRY_SETTLED && !(active && entry->state == MPQ_ENTRY_DELAYED);
+    return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);
 }
 
 #endif

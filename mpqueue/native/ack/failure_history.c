@@ -2,7 +2,7 @@
  * letter.
  *
  * The history is a bounded hash table in the consumer's memory, so it is lost if the consumer dies.
- * Failures are recorded only if max_attempts is set, and are dropped when the item is settled.
+ * Failures are recorded only if max_attempts is set, and are dropped when the item is resolved.
  *
  * I1. The table has at most NODES_MAX entries and is protected by consumer->mutex. */
 #include "ack/failure_history.h"

@@ -4,8 +4,8 @@
  * alone does not prevent starvation. If a dozen items each fail slowly, the first can be due again
  * before the last has failed. An item that crashes the consumer is never nacked, so it gets no
  * backoff. A repeated failure is an item that has failed at least twice. When its delay or lease
- * ends, or a new consumer finds it, it gets a key in consumer->ready that is higher than any seq.
- * An item keeps its normal key if it has reached max_attempts or was nacked without a delay, or if
+ * ends, or a new consumer finds it, it gets a rank in consumer->ready that is higher than any seq.
+ * An item keeps its normal rank if it has reached max_attempts or was nacked without a delay, or if
  * it was in flight during a crash and attempts are limited.
  *
  * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
@@ -23,8 +23,8 @@
 /* The number of items that go before a repeated failure. The value assumes that this many fast
  * items take about as long as one slow failure, so they delay the retry only briefly. */
 #define OTHERS_PER_FAILURE 1000u
-/* The low bits of the seq make a key unique. These constants give the number of such bits in each
- * kind of key. */
+/* The low bits of the seq make a rank unique. These constants give the number of such bits in each
+ * kind of rank. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
@@ -43,10 +43,10 @@ static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
     consumer->fairness.others_end = mpq_max64(consumer->fairness.others_end, end);
 }
 
-static uint64_t make_key(uint64_t kind, uint64_t rank, uint64_t seq, unsigned seq_bits)
+static uint64_t make_rank(uint64_t kind, uint64_t order, uint64_t seq, unsigned seq_bits)
 {
-    rank = mpq_min64(rank, (MPQ_KEY_OVERDUE - 1) >> seq_bits);
-    return kind | rank << seq_bits | (seq & ((1ULL << seq_bits) - 1));
+    order = mpq_min64(order, (MPQ_RANK_OVERDUE - 1) >> seq_bits);
+    return kind | order << seq_bits | (seq & ((1ULL << seq_bits) - 1));
 }
 
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item)
@@ -62,12 +62,12 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
             return 0;
         const uint64_t unread = mpq_max64(consumer->read_seq, header->seq + 1);
         let_others_go_first(consumer, unread + OTHERS_PER_FAILURE);
-        return make_key(MPQ_KEY_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
+        return make_rank(MPQ_RANK_OVERDUE, due >> OVERDUE_SEQ_BITS, header->seq, OVERDUE_SEQ_BITS);
     }
     if (mpq_attempts_limit(consumer) != 0) /* retry/isolation.c handles this item instead. */
         return 0;
     let_others_go_first(consumer, UINT64_MAX);
-    return make_key(MPQ_KEY_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
+    return make_rank(MPQ_RANK_CRASHED, item->attempts, header->seq, CRASHED_SEQ_BITS);
 }
 
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -77,7 +77,7 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
     if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;
-    return MPQ_KEY_RETRY | consumer->fairness.retries++;
+    return MPQ_RANK_RETRY | consumer->fairness.retries++;
 }
 
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry)

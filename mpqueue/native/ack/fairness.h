@@ -6,19 +6,19 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* The heap consumer->ready delivers the item with the lowest key first. The key is normally a seq.
- * An item that has failed at least twice usually gets a higher key in one of three ranges, which
- * start at these values. fairness.c lists the exceptions. */
-#define MPQ_KEY_OVERDUE (1ULL << 62) /* a previous consumer's retry, already due when found */
-#define MPQ_KEY_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
-#define MPQ_KEY_RETRY (3ULL << 62) /* any other retry */
+/* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
+ * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
+ * which start at these values. fairness.c lists the exceptions. */
+#define MPQ_RANK_OVERDUE (1ULL << 62) /* a previous consumer's retry, already due when found */
+#define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
+#define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
 
-/* Returns the heap key for a ready item that failed repeatedly under previous consumers, and lets
+/* Returns the rank for a ready item that failed repeatedly under previous consumers, and lets
  * unread items go before it. Returns 0 if the item should be delivered in its normal order. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Called when an item's delay or lease has ended. If the item is a repeated failure with attempts
- * left, returns a heap key that places it after all earlier retries. Otherwise returns 0, which
+ * left, returns a rank that places it after all earlier retries. Otherwise returns 0, which
  * means that the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
@@ -26,11 +26,11 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
  * items go before the next repeated failure. Otherwise does nothing. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns true if the next unread item should be delivered before the ready item whose heap key is
- * `key`. */
-static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t key)
+/* Returns true if the next unread item should be delivered before the ready item whose rank is
+ * `rank`. */
+static inline bool mpq_scan_goes_first(const struct mpq_consumer *consumer, uint64_t rank)
 {
-    return key >= MPQ_KEY_OVERDUE && consumer->read_seq < consumer->fairness.others_end;
+    return rank >= MPQ_RANK_OVERDUE && consumer->read_seq < consumer->fairness.others_end;
 }
 
 #endif

@@ -1,6 +1,6 @@
 /* heap.c - A binary min-heap of entries that can remove any of its entries.
  *
- * Entries with equal keys are ordered by seq.
+ * Entries with equal ranks are ordered by seq.
  *
  * I1. nodes[entry->heap_index].entry is the entry, for every entry in the heap.
  * I2. entry->heap_index is 0 if the entry is in no heap. */
@@ -16,7 +16,7 @@ static void place(struct mpq_heap *heap, uint32_t index, struct mpq_heap_node no
 
 static bool precedes(struct mpq_heap_node a, struct mpq_heap_node b)
 {
-    return a.key != b.key ? a.key < b.key : a.entry->seq < b.entry->seq;
+    return a.rank != b.rank ? a.rank < b.rank : a.entry->seq < b.entry->seq;
 }
 
 /* Inserts a node, starting at the vacant `index` and sifting up or down. */
@@ -46,10 +46,10 @@ bool mpq_heap_reserve(mpq_io *io, struct mpq_heap *heap)
     return nodes != NULL;
 }
 
-void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t key)
+void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank)
 {
     const uint32_t index = entry->heap_index != 0 ? entry->heap_index : ++heap->count;
-    sift(heap, index, (struct mpq_heap_node){key, entry});
+    sift(heap, index, (struct mpq_heap_node){rank, entry});
 }
 
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry)
@@ -67,19 +67,20 @@ void mpq_heap_free(mpq_io *io, struct mpq_heap *heap)
     *heap = (struct mpq_heap){0};
 }
 
-static const struct mpq_heap_node *search(const struct mpq_heap *heap, uint64_t index, uint64_t key)
+static const struct mpq_heap_node *search(const struct mpq_heap *heap, uint64_t index,
+                                          uint64_t rank)
 {
     if (index > heap->count)
         return NULL;
-    if (heap->nodes[index].key >= key)
+    if (heap->nodes[index].rank >= rank)
         return &heap->nodes[index];
-    const struct mpq_heap_node *left = search(heap, 2 * index, key);
-    const struct mpq_heap_node *right = search(heap, 2 * index + 1, key);
-    return left == NULL || (right != NULL && right->key < left->key) ? right : left;
+    const struct mpq_heap_node *left = search(heap, 2 * index, rank);
+    const struct mpq_heap_node *right = search(heap, 2 * index + 1, rank);
+    return left == NULL || (right != NULL && right->rank < left->rank) ? right : left;
 }
 
-struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t key)
+struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t rank)
 {
-    const struct mpq_heap_node *node = search(heap, 1, key);
+    const struct mpq_heap_node *node = search(heap, 1, rank);
     return node != NULL ? node->entry : NULL;
 }

@@ -6,50 +6,50 @@
 #include "ack/entry.h"
 
 struct mpq_heap_node {
-    uint64_t key;
+    uint64_t rank;
     struct mpq_entry *entry;
 };
 
 struct mpq_heap {
-    struct mpq_heap_node *nodes; /* nodes[1] has the lowest key; nodes[0] is unused. */
+    struct mpq_heap_node *nodes; /* nodes[1] has the lowest rank; nodes[0] is unused. */
     uint32_t count, capacity;
 };
 
 /* Makes room for one more entry. Returns false if out of memory. */
 bool mpq_heap_reserve(mpq_io *io, struct mpq_heap *heap);
 
-/* Adds the entry, or changes its key if it is already in the heap. Adding requires a successful
+/* Adds the entry, or changes its rank if it is already in the heap. Adding requires a successful
  * mpq_heap_reserve(). */
-void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t key);
+void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank);
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry);
 void mpq_heap_free(mpq_io *io, struct mpq_heap *heap);
 
-/* Returns the entry with the lowest key that is at least `key`, or NULL. The time is proportional
- * to the number of lower keys. */
-struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t key);
+/* Returns the entry with the lowest rank that is at least `rank`, or NULL. The time is proportional
+ * to the number of lower ranks. */
+struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t rank);
 
-/* Returns the lowest key, or UINT64_MAX if the heap is empty. */
+/* Returns the lowest rank, or UINT64_MAX if the heap is empty. */
 static inline uint64_t mpq_heap_min(const struct mpq_heap *heap)
 {
-    return heap->count != 0 ? heap->nodes[1].key : UINT64_MAX;
+    return heap->count != 0 ? heap->nodes[1].rank : UINT64_MAX;
 }
 
-/* Returns the second lowest key, or UINT64_MAX if the heap has fewer than two entries. */
+/* Returns the second lowest rank, or UINT64_MAX if the heap has fewer than two entries. */
 static inline uint64_t mpq_heap_second(const struct mpq_heap *heap)
 {
-    const uint64_t left = heap->count >= 2 ? heap->nodes[2].key : UINT64_MAX;
-    return heap->count >= 3 && heap->nodes[3].key < left ? heap->nodes[3].key : left;
+    const uint64_t left = heap->count >= 2 ? heap->nodes[2].rank : UINT64_MAX;
+    return heap->count >= 3 && heap->nodes[3].rank < left ? heap->nodes[3].rank : left;
 }
 
-/* Returns the entry with the lowest key. The heap must not be empty. */
+/* Returns the entry with the lowest rank. The heap must not be empty. */
 static inline struct mpq_entry *mpq_heap_top(const struct mpq_heap *heap)
 {
     return heap->nodes[1].entry;
 }
 
-static inline uint64_t mpq_heap_key(const struct mpq_heap *heap, const struct mpq_entry *entry)
+static inline uint64_t mpq_heap_rank(const struct mpq_heap *heap, const struct mpq_entry *entry)
 {
-    return heap->nodes[entry->heap_index].key;
+    return heap->nodes[entry->heap_index].rank;
 }
 
 #endif

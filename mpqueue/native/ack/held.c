@@ -1,18 +1,18 @@
-/* held.c - Track the items that the ack window has passed although they are not settled.
+/* held.c - Track the items that the ack window has passed although they are not resolved.
  *
  * The ack window has a fixed size, so it cannot wait for an item that is slow, delayed or failing.
  * Such an item gets a mark in its own frame, and its entry moves to consumer->held. The item is not
  * copied and needs no disk space, so holding it works even if the queue or the disk is full. Below
- * the window start, an item is settled unless its mark says that it is held.
+ * the window start, an item is resolved unless its mark says that it is held.
  *
- * Settling a marked item stores a settled mark. Such marks are numbered consecutively, and each
- * takes effect only when `settled_marks` in the consumer record or cursor slot reaches its number.
- * The marks, the count of held items and the totals therefore agree after any crash.
+ * Resolving a marked item stores a resolved mark. Such marks are numbered consecutively, and each
+ * takes effect only when `committed_mark_number` in the consumer record or cursor slot reaches its
+ * number. The marks, the count of held items and the totals therefore agree after any crash.
  *
  * I1. A mark is stored before the consumer record that depends on it is committed.
  * I2. A mark and its frame are durable before the cursor slot that depends on them is written.
- * I3. record.held_items is the number of unsettled held entries. If a new consumer finds fewer held
- *     items, it reports the difference as lost (see held_load.c).
+ * I3. record.held_items is the number of unresolved held entries. If a new consumer finds fewer
+ *     held items, it reports the difference as lost (see held_load.c).
  * I4. Every marked entry has a segment record, which keeps the segment mapped unless its file is
  *     missing or unusable. Updating a mark therefore never returns an error.
  *
@@ -195,11 +195,12 @@ void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t m
     mpq_held_dirty(consumer, segment, position);
 }
 
-void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position)
+void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position)
 {
-    mpq_held_write(consumer, position, mpq_mark_settled(consumer->record.settled_marks + 1));
+    mpq_held_write(consumer, position,
+                   mpq_mark_resolved(consumer->record.committed_mark_number + 1));
     mpq_held_segment(consumer, MPQ_POSITION_GEN(position))->last_mark_number =
-        ++consumer->record.settled_marks;
+        ++consumer->record.committed_mark_number;
     consumer->record_changed = consumer->cursor_dirty = true;
 }
 
@@ -407,30 +408,31 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
     const int by = (int)mpq_entry_matches(entry, true) - (before != MPQ_ENTRY_DELAYED);
     if (by != 0)
         count_active(consumer, segment, entry, by);
-    const bool settled = entry->state == MPQ_ENTRY_SETTLED;
-    if (settled) {
+    const bool resolved = entry->state == MPQ_ENTRY_RESOLVED;
+    if (resolved) {
         segment->items--;
         segment->bytes -= entry->extent;
         consumer->record.held_items--;
     }
     if (segment->generation < MPQ_POSITION_GEN(consumer->record.window_position))
         consumer->held.emptied |= segment->items == 0 || mpq_held_needs_trim(consumer, segment);
-    if (settled && entry->seq == consumer->record.first_held) {
+    if (resolved && entry->seq == consumer->record.first_held) {
         const struct mpq_entry *next = next_held(consumer, entry->seq, false);
         consumer->record.first_held = next != NULL ? next->seq : 0;
     }
 }
 
-struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key)
+struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank)
 {
     const struct mpq_heap *ready = &consumer->ready;
-    if (key <= mpq_heap_min(ready) || key <= consumer->copies.last_key || key > MPQ_SEQ_MAX)
-        return mpq_heap_search(ready, key);
-    /* In this range of keys, an entry's heap key equals its seq. Search by seq instead of searching
-     * the heap, which would visit every entry with a lower key. */
-    struct mpq_entry *entry = mpq_entry_next(consumer, key, true);
-    while (entry != NULL && (entry->state != MPQ_ENTRY_READY || mpq_heap_key(ready, entry) < key ||
-                             mpq_heap_key(ready, entry) > MPQ_SEQ_MAX))
+    if (rank <= mpq_heap_min(ready) || rank <= consumer->copies.last_rank || rank > MPQ_SEQ_MAX)
+        return mpq_heap_search(ready, rank);
+    /* In this range of ranks, an entry's rank equals its seq. Search by seq instead of searching
+     * the heap, which would visit every entry with a lower rank. */
+    struct mpq_entry *entry = mpq_entry_next(consumer, rank, true);
+    while (entry != NULL &&
+           (entry->state != MPQ_ENTRY_READY || mpq_heap_rank(ready, entry) < rank ||
+            mpq_heap_rank(ready, entry) > MPQ_SEQ_MAX))
         entry = mpq_entry_next(consumer, entry->seq + 1, true);
     return entry;
 }

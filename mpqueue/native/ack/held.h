@@ -1,4 +1,4 @@
-/* held.h - The items that the ack window has passed although they are not settled. Unless noted,
+/* held.h - The items that the ack window has passed although they are not resolved. Unless noted,
  * the caller holds consumer->mutex. */
 #ifndef MPQ_ACK_HELD_H
 #define MPQ_ACK_HELD_H
@@ -6,21 +6,21 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
-/* Which settled frames of a segment have had their disk blocks released (see trim.c): none, only
- * the large series of consecutive settled frames, or all series. */
+/* Which resolved frames of a segment have had their disk blocks released (see trim.c): none, only
+ * the large series of consecutive resolved frames, or all series. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
 struct mpq_held_segment { /* a segment that has or may have marks */
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
-    struct mpq_entry *entries; /* in seq order; settled entries remain until the segment is freed */
+    struct mpq_entry *entries; /* in seq order; resolved ones remain until the segment is freed */
     uint32_t count, capacity;
-    uint32_t items; /* entries that are not settled */
-    uint32_t active; /* entries that are neither settled nor delayed */
+    uint32_t items; /* entries that are not resolved */
+    uint32_t active; /* entries that are neither resolved nor delayed */
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
-    uint64_t bytes; /* total extent of the unsettled entries */
+    uint64_t bytes; /* total extent of the unresolved entries */
     uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
@@ -32,7 +32,7 @@ struct mpq_held_segment { /* a segment that has or may have marks */
 struct mpq_held {
     struct mpq_held_segment *segments; /* in generation order */
     uint32_t count, capacity;
-    uint64_t active; /* held entries that are neither settled nor delayed, in all segments */
+    uint64_t active; /* held entries that are neither resolved nor delayed, in all segments */
     uint64_t first_active; /* the lowest seq among the entries that `active` counts, or 0 */
     uint64_t marks_end; /* All marks are below this position. */
     uint32_t reads; /* uses of the mappings since their pages were last released */
@@ -86,9 +86,9 @@ void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segm
  * Does nothing if the segment's file is missing or too short to contain the frame header. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
-/* Marks a frame as settled, using the next mark number (see held.c). The mark takes effect when the
+/* Writes a resolved mark with the next mark number (see held.c). The mark takes effect when the
  * consumer record is next committed. */
-void mpq_held_write_settled(struct mpq_consumer *consumer, uint64_t position);
+void mpq_held_write_resolved(struct mpq_consumer *consumer, uint64_t position);
 
 /* Moves a marked entry from the ack window to its segment's record. Its seq must be higher than
  * that of every held entry. Returns the new location of the entry, or NULL if out of memory. */
@@ -100,13 +100,13 @@ void mpq_held_update(struct mpq_consumer *consumer, const struct mpq_entry *entr
 
 struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
 
-/* Returns the unsettled entry with the lowest seq that is at least `seq`, whether it is held or in
+/* Returns the unresolved entry with the lowest seq that is at least `seq`, whether it is held or in
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the ready entry with the lowest heap key that is at least `key`, or NULL. If `key` is a
+/* Returns the ready entry with the lowest rank that is at least `rank`, or NULL. If `rank` is a
  * seq, the search may overlook repeated failures (see fairness.c). */
-struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t key);
+struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */
 mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error);

@@ -1,7 +1,7 @@
 /* held_load.c - Find the held items that previous consumers left, by reading the marks of all
  * frames below the window start.
  *
- * I1. A settled mark that was never committed is undone before its number is used again.
+ * I1. A resolved mark that was never committed is undone before its number is used again.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
  * I3. Each held item that the record counts is either found or reported as lost. */
@@ -42,8 +42,8 @@ static mpq_status load_item(struct mpq_consumer *consumer, struct mpq_scan_resul
     if (deadline != 0) {
         mpq_delay_begin(consumer, &found, deadline);
     } else {
-        const uint64_t key = mpq_fairness_inherit(consumer, item);
-        mpq_heap_set(&consumer->ready, &found, key != 0 ? key : mpq_ready_key(consumer, &found));
+        const uint64_t rank = mpq_fairness_inherit(consumer, item);
+        mpq_heap_set(&consumer->ready, &found, rank != 0 ? rank : mpq_ready_rank(consumer, &found));
     }
     return mpq_held_add(consumer, &found) != NULL ? MPQ_OK : mpq_fail_memory(consumer, error);
 }
@@ -63,7 +63,7 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
             header->seq >= consumer->record.window_start)
             continue;
         mpq_held_dirty(consumer, segment, position);
-        if (!mpq_mark_is_held(header->state, consumer->record.settled_marks)) {
+        if (!mpq_mark_is_held(header->state, consumer->record.committed_mark_number)) {
             segment->last_mark_number = mpq_max64(segment->last_mark_number, mark.number);
             continue;
         }
@@ -101,7 +101,7 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     if (position == 0) /* No file has corrupt data, so a whole file must be missing. */
         mpq_counter_add(queue->control->lost_segments, 1);
     consumer->record.totals.lost_items += items;
-    consumer->record.totals.settled_items += items;
+    consumer->record.totals.resolved_items += items;
     struct mpq_error error;
     (void)mpq_report_corruption(consumer, MPQ_POSITION_GEN(position), MPQ_POSITION_OFF(position),
                                 items, 0, &error);
@@ -133,9 +133,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     struct mpq_queue *queue = consumer->queue;
     struct mpq_consumer_snapshot *record = &consumer->record;
     const uint64_t expected = record->held_items;
-    const bool read_marks = expected != 0 ||
-                            consumer->slot_settled_marks[0] != record->settled_marks ||
-                            consumer->slot_settled_marks[1] != record->settled_marks;
+    const bool read_marks =
+        expected != 0 || consumer->slot_committed_mark_number[0] != record->committed_mark_number ||
+        consumer->slot_committed_mark_number[1] != record->committed_mark_number;
     sync_window_delays(consumer);
     if (!read_marks && mpq_load(queue->control->held_segments) == 0)
         return MPQ_OK;
@@ -170,9 +170,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     consumer->held.emptied = consumer->held.unfreed;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
-    else /* Corruption can make a settled item appear held. Count such items as unsettled again. */
-        record->totals.settled_items -=
-            mpq_min64(record->held_items - expected, record->totals.settled_items);
+    else /* Corruption can make a resolved item appear held. Count it as unresolved again. */
+        record->totals.resolved_items -=
+            mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)
         mpq_recount_bytes(consumer);
     return MPQ_OK;

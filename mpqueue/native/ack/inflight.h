@@ -1,11 +1,11 @@
-/* inflight.h - The consumer's state, with one entry for each scanned item that is not settled.
+/* inflight.h - The consumer's state, with one entry for each scanned item that is not resolved.
  *
  * Terms used in ack/, retry/ and consumer/:
  * - seq: an item's sequence number.
  * - scan: the consumer's single pass through the frames, in seq order.
  * - entry: the consumer's in-memory record of one scanned item.
- * - ack window: a bitmap of the settled items from the window start on, with 32 items in each word.
- * - held item: an unsettled item below the window start. See held.c.
+ * - ack window: a bitmap of the resolved items from the window start on, 32 items to a word.
+ * - held item: an unresolved item below the window start. See held.c.
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
  * - detached segment: a segment below the window start that remains because it has held items.
  * - consumer record: the window start and the totals, as committed to the control file. See ack.c.
@@ -49,13 +49,13 @@ struct mpq_isolation { /* see retry/isolation.c */
 struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
     uint64_t end; /* All copies are below this position. */
     uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
-    uint64_t last_key; /* No copy has had a higher key in the ready heap. */
+    uint64_t last_rank; /* No copy has had a higher rank in the ready heap. */
 };
 
 struct mpq_fairness { /* see fairness.c */
     uint64_t others_end; /* Unread items below this seq are delivered before repeated failures. */
-    uint64_t retries; /* the number of keys that have been given to retries */
-    uint64_t pass_end; /* The latest drain() delivers only items whose key is below this one. */
+    uint64_t retries; /* the number of ranks that have been given to retries */
+    uint64_t pass_end; /* The latest drain() delivers only items whose rank is below this one. */
 };
 
 struct mpq_consumer {
@@ -75,7 +75,7 @@ struct mpq_consumer {
     struct mpq_entry *entries; /* the entries in the ack window, indexed by seq & entry_mask */
     uint64_t entry_mask;
     struct mpq_held held; /* the entries below the window start */
-    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the keys */
+    struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
     /* A lease with this deadline or an earlier one counts as expiring together with another lease,
@@ -136,8 +136,8 @@ struct mpq_consumer {
     uint64_t cursor_number;
     int cursor_next; /* index of the cursor slot to write next */
     uint64_t slot_position[2];
-    uint64_t slot_settled_marks[2];
-    /* Some settlements or delays may not be durable until the next cursor write. */
+    uint64_t slot_committed_mark_number[2];
+    /* Some resolved items or delays may not be durable until the next cursor write. */
     bool cursor_dirty;
     /* The number of moves to the tail whose copies are known to be on disk. This is the value of
      * moved_items in the newest cursor slot. */
@@ -162,7 +162,7 @@ struct mpq_consumer {
     _Atomic uint32_t notify_event; /* futex word, incremented to arm or stop the thread */
 };
 
-/* Returns true if the ack window records the item as settled. */
+/* Returns true if the ack window records the item as resolved. */
 bool mpq_is_acked(const struct mpq_queue *queue, uint64_t seq);
 
 static inline bool mpq_in_window(const struct mpq_consumer *consumer, uint64_t seq)
@@ -177,7 +177,7 @@ static inline struct mpq_entry *mpq_window_entry(struct mpq_consumer *consumer, 
 
 /* Returns the entry of `seq`, whether held or in the ack window. If there is none, returns an
  * unrelated entry instead of NULL, so the caller must check entry->seq. The pointer is valid until
- * the next mpq_settle_commit(), which can move entries out of the ack window. */
+ * the next mpq_resolve_commit(), which can move entries out of the ack window. */
 static inline struct mpq_entry *mpq_entry_of(struct mpq_consumer *consumer, uint64_t seq)
 {
     struct mpq_entry *entry = mpq_window_entry(consumer, seq);
@@ -208,12 +208,12 @@ void mpq_count_in_flight(struct mpq_consumer *consumer, int64_t items, int64_t b
 
 static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
 {
-    return entry->seq == seq && entry->state == MPQ_ENTRY_SETTLED &&
+    return entry->seq == seq && entry->state == MPQ_ENTRY_RESOLVED &&
            entry->token == (uint32_t)token;
 }
 
 /* Returns true if the consumer will receive no more items: either the handle was shut down with
- * `immediate`, or puts are rejected (by a seal or a shutdown) and every item is settled. */
+ * `immediate`, or puts are rejected (by a seal or a shutdown) and every item is resolved. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);

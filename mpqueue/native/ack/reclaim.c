@@ -1,12 +1,12 @@
-/* reclaim.c - Free settled segments by deleting their files or keeping them for reuse.
+/* reclaim.c - Free resolved segments by deleting their files or keeping them for reuse.
  *
  * The ring is the series of consecutive segments from oldest_generation to the tail. A segment
  * leaves the ring once the window start has passed it. If it still has held items, it is detached:
- * its file stays until those items are settled, and the segments after it are freed as usual.
+ * its file stays until those items are resolved, and the segments after it are freed as usual.
  * See trim.c and retry/compaction.c for how the space of detached segments is limited.
  *
  * I1. A segment is freed only if it is below the window start of both cursor slots, and both slots
- *     have committed all of its settled marks.
+ *     have committed all of its resolved marks.
  * I2. Segment files are missing only below the window start, so recovery, which scans from there,
  *     can treat a missing file as a loss.
  * I3. Nothing is freed while the queue is poisoned by a failed flush. */
@@ -131,7 +131,7 @@ static bool may_retain(struct mpq_queue *queue)
     return mpq_ring_has_space(queue, needed);
 }
 
-/* Returns true if the `retain` option requires a settled segment to be kept for longer. The
+/* Returns true if the `retain` option requires a resolved segment to be kept for longer. The
  * retention period starts at the first call, which sets *since. */
 static bool retained(struct mpq_queue *queue, uint64_t *since)
 {
@@ -152,10 +152,10 @@ static bool retained_in_ring(struct mpq_queue *queue, uint64_t generation)
     return result;
 }
 
-static bool is_durably_settled(const struct mpq_consumer *consumer,
-                               const struct mpq_held_segment *segment)
+static bool is_durably_resolved(const struct mpq_consumer *consumer,
+                                const struct mpq_held_segment *segment)
 {
-    const uint64_t *slots = consumer->slot_settled_marks;
+    const uint64_t *slots = consumer->slot_committed_mark_number;
     return segment->items == 0 && segment->last_mark_number <= mpq_min64(slots[0], slots[1]);
 }
 
@@ -165,7 +165,7 @@ static bool is_needed(struct mpq_consumer *consumer, uint64_t generation)
 {
     mpq_mutex_lock(&consumer->mutex);
     struct mpq_held_segment *segment = mpq_held_segment(consumer, generation);
-    const bool needed = segment != NULL && !is_durably_settled(consumer, segment);
+    const bool needed = segment != NULL && !is_durably_resolved(consumer, segment);
     if (segment != NULL && !needed)
         mpq_held_segment_remove(consumer, segment);
     mpq_mutex_unlock(&consumer->mutex);
@@ -228,14 +228,15 @@ static uint64_t next_to_free(struct mpq_consumer *consumer, uint64_t after)
     for (uint32_t i = 0; i < consumer->held.count && found == 0; i++) {
         struct mpq_held_segment *segment = &consumer->held.segments[i];
         if (segment->generation > after && segment->generation < oldest &&
-            is_durably_settled(consumer, segment) && !retained(consumer->queue, &segment->freed_at))
+            is_durably_resolved(consumer, segment) &&
+            !retained(consumer->queue, &segment->freed_at))
             found = segment->generation;
     }
     mpq_mutex_unlock(&consumer->mutex);
     return found;
 }
 
-/* Frees the detached segments whose held items are all settled in both cursor slots, unless the
+/* Frees the detached segments whose held items are all resolved in both cursor slots, unless the
  * `retain` option keeps them. */
 static void free_detached(struct mpq_consumer *consumer)
 {

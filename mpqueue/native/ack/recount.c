@@ -1,6 +1,6 @@
-/* recount.c - Recompute the settled totals after corruption of the ack window or the log.
+/* recount.c - Recompute the resolved totals after corruption of the ack window or the log.
  *
- * I1. The totals of settled items and bytes never exceed the totals that producers have claimed. */
+ * I1. The totals of resolved items and bytes never exceed those that producers have claimed. */
 #include "ack/recount.h"
 
 #include "shm/control.h"
@@ -40,10 +40,10 @@ static void recount(struct mpq_consumer *consumer, bool bytes_only)
         mpq_segment_release(segment);
     }
     if (!bytes_only)
-        record->totals.settled_items = tail.items - mpq_min64(items, tail.items);
-    record->totals.settled_bytes = tail.bytes - mpq_min64(bytes, tail.bytes);
+        record->totals.resolved_items = tail.items - mpq_min64(items, tail.items);
+    record->totals.resolved_bytes = tail.bytes - mpq_min64(bytes, tail.bytes);
     consumer->record_changed = true;
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
 }
 
 void mpq_recount(struct mpq_consumer *consumer)

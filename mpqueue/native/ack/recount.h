@@ -1,16 +1,16 @@
-/* recount.h - Recompute the settled totals. The caller holds consumer->mutex. */
+/* recount.h - Recompute the resolved totals. The caller holds consumer->mutex. */
 #ifndef MPQ_ACK_RECOUNT_H
 #define MPQ_ACK_RECOUNT_H
 
 #include "include/mpq.h"
 
-/* Recomputes the totals of settled items and bytes. It counts the held items and the unsettled
+/* Recomputes the totals of resolved items and bytes. It counts the held items and the unresolved
  * frames between the window start and the tail, subtracts them from the totals that producers have
  * claimed, and commits the result. */
 void mpq_recount(struct mpq_consumer *consumer);
 
-/* Recomputes only the total of settled bytes. Items in corrupt data ahead of the scan then remain
- * unsettled until their loss is reported. */
+/* Recomputes only the total of resolved bytes. Items in corrupt data ahead of the scan then remain
+ * unresolved until their loss is reported. */
 void mpq_recount_bytes(struct mpq_consumer *consumer);
 
 #endif

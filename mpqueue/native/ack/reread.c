@@ -106,8 +106,8 @@ mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry
     if (segment != NULL)
         mpq_quarantine(consumer->queue, segment, offset,
                        mpq_min64(offset + extent, segment->bytes));
-    mpq_settle(consumer, entry->seq, extent, MPQ_SETTLE_LOST);
-    mpq_settle_commit(consumer);
+    mpq_resolve(consumer, entry->seq, extent, MPQ_RESOLVE_LOST);
+    mpq_resolve_commit(consumer);
     mpq_segment_set_corrupt(consumer->queue, generation);
     return mpq_report_corruption(consumer, generation, offset, 1, extent, error);
 }

@@ -41,13 +41,13 @@ struct mpq_segment *mpq_consumer_segment(struct mpq_consumer *consumer, uint64_t
 mpq_status mpq_entry_read_item(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                struct mpq_item *item, struct mpq_error *error);
 
-/* Quarantines the entry's frame, settles the entry as lost, commits, records the loss and returns
+/* Quarantines the entry's frame, resolves the entry as lost, commits, records the loss and returns
  * MPQ_CORRUPT. */
 mpq_status mpq_entry_record_loss(struct mpq_consumer *consumer, struct mpq_entry *entry,
                                  struct mpq_error *error);
 
 /* Reads an in-flight item again. Returns MPQ_STALE if its delivery has ended. If the frame is
- * corrupt, settles the item as lost and returns MPQ_CORRUPT. The caller holds no lock. */
+ * corrupt, resolves the item as lost and returns MPQ_CORRUPT. The caller holds no lock. */
 mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                            struct mpq_item *item, struct mpq_error *error);
 

@@ -100,7 +100,7 @@ static void recompute_deadlines(struct mpq_consumer *consumer)
         const uint64_t due =
             mpq_frame_due(segment, MPQ_POSITION_OFF(entry->position), &info.header);
         const uint64_t deadline = deadline_of(consumer, due, info.header.enqueued_at);
-        if (deadline < mpq_heap_key(&consumer->delays, entry))
+        if (deadline < mpq_heap_rank(&consumer->delays, entry))
             mpq_heap_set(&consumer->delays, entry, deadline);
     }
 }
@@ -133,7 +133,7 @@ uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segm
 uint64_t mpq_delay_due(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    return mpq_heap_key(&consumer->delays, entry) + consumer->wall_offset +
+    return mpq_heap_rank(&consumer->delays, entry) + consumer->wall_offset +
            (uint64_t)clock_step(consumer);
 }
 
@@ -175,13 +175,13 @@ uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_
     return mpq_original_seq(consumer->queue, ext, info.header.ext_length, entry->seq);
 }
 
-uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     if (MPQ_LIKELY(!entry->copied) || consumer->ordered)
         return entry->seq;
-    const uint64_t key = mpq_entry_original_seq(consumer, entry);
-    consumer->copies.last_key = mpq_max64(consumer->copies.last_key, key);
-    return key;
+    const uint64_t rank = mpq_entry_original_seq(consumer, entry);
+    consumer->copies.last_rank = mpq_max64(consumer->copies.last_rank, rank);
+    return rank;
 }
 
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error)
@@ -193,11 +193,11 @@ mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *er
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->ready))
             return mpq_fail_memory(consumer, error);
         struct mpq_entry *entry = mpq_heap_top(&consumer->delays);
-        uint64_t key = mpq_fairness_retry(consumer, entry);
-        if (key == 0)
-            key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
+        uint64_t rank = mpq_fairness_retry(consumer, entry);
+        if (rank == 0)
+            rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_READY);
-        mpq_heap_set(&consumer->ready, entry, key);
+        mpq_heap_set(&consumer->ready, entry, rank);
     }
     consumer->delays_checked_ns = now;
     return MPQ_OK;
@@ -208,7 +208,7 @@ static void restore_order(struct mpq_consumer *consumer)
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true))
         if (entry->state == MPQ_ENTRY_READY)
-            mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
+            mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
 }
 
 static void end_retry_delays(struct mpq_consumer *consumer)

@@ -34,7 +34,7 @@ static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
                                         const struct mpq_entry *entry)
 {
     return MPQ_UNLIKELY(entry->heap_index != 0) &&
-           mpq_heap_key(&consumer->leases, entry) <= mpq_now(consumer);
+           mpq_heap_rank(&consumer->leases, entry) <= mpq_now(consumer);
 }
 
 /* Returns true if `token` identifies the current delivery and its lease has not expired. */
@@ -60,10 +60,10 @@ void mpq_delay_end(struct mpq_consumer *consumer, struct mpq_entry *entry,
  * no mark or its frame is unreadable. */
 uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Returns the normal key in consumer->ready for an item, which is its seq. A copy that compaction
+/* Returns the normal rank in consumer->ready for an item, which is its seq. A copy that compaction
  * made uses the seq of its original, so that items with the same due time stay in the order of
  * their puts. An ordered consumer uses the current seq for every item. */
-uint64_t mpq_ready_key(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_delays_expire(struct mpq_consumer *consumer, struct mpq_error *error);

@@ -1,14 +1,14 @@
-/* trim.c - Release the disk space of the settled frames in a detached segment.
+/* trim.c - Release the disk space of the resolved frames in a detached segment.
  *
  * Compaction cannot move an item in flight, needs free disk space, and can fall behind. Trimming
- * has none of these limits: each large enough series of settled frames becomes a hole, and only the
- * held items count toward max_segments from then on. The state word of a hole's first frame gives
- * the hole's size.
+ * has none of these limits: each large enough series of resolved frames becomes a hole, and only
+ * the held items count toward max_segments from then on. The state word of a hole's first frame
+ * gives the hole's size.
  *
- * I1. A frame becomes part of a hole only if both cursor slots show that it is settled.
+ * I1. A frame becomes part of a hole only if both cursor slots show that it is resolved.
  * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
  *     zeros for corruption.
- * I3. No hole is made while a zero-copy view, a backup or a hard link may need the settled frames.
+ * I3. No hole is made while a zero-copy view, a backup or a hard link may need the resolved frames.
  *     The segment then keeps its share of max_segments, and each reclamation tries again. A corrupt
  *     segment gets no holes either, but counts as trimmed.
  * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file
@@ -30,19 +30,19 @@
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    uint64_t settled_marks; /* the highest mark number that both cursor slots have committed */
+    uint64_t committed_mark_number; /* the highest that both cursor slots have committed */
     uint64_t min_hole; /* in bytes */
 };
 
 static bool next_held(const struct trim *trim, struct mpq_frame_iter *iter)
 {
     while (mpq_frame_next(trim->queue, iter))
-        if (mpq_mark_is_held(iter->frame.header.state, trim->settled_marks))
+        if (mpq_mark_is_held(iter->frame.header.state, trim->committed_mark_number))
             return true;
     return false;
 }
 
-/* Calls `visit` for each series of settled frames that is large enough for a hole. */
+/* Calls `visit` for each series of resolved frames that is large enough for a hole. */
 static void visit_holes(const struct trim *trim,
                         void (*visit)(const struct trim *trim, uint64_t from, uint64_t to))
 {
@@ -85,7 +85,7 @@ static bool is_private(const struct trim *trim)
 }
 
 /* Trims a segment, given a copy of its record. Returns its new trimmed_bytes, or 0 if a view,
- * backup or hard link may need the settled frames, so that trimming must be retried later. */
+ * backup or hard link may need the resolved frames, so that trimming must be retried later. */
 static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segment *segment)
 {
     struct mpq_queue *queue = trim->queue;
@@ -143,9 +143,10 @@ void mpq_trim(struct mpq_consumer *consumer)
     while (mpq_load(queue->control->poison_errno) == 0 &&
            next_to_trim(consumer, &segment, &min_hole)) {
         /* Only reclamation removes a record, so the mapping stays valid without the mutex. */
-        const struct trim trim = {
-            queue, segment.mapping,
-            mpq_min64(consumer->slot_settled_marks[0], consumer->slot_settled_marks[1]), min_hole};
+        const struct trim trim = {queue, segment.mapping,
+                                  mpq_min64(consumer->slot_committed_mark_number[0],
+                                            consumer->slot_committed_mark_number[1]),
+                                  min_hole};
         if (!is_private(&trim))
             continue;
         /* Save the deduplication keys before discarding the frames that contain them. */

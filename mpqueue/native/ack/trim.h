@@ -1,4 +1,4 @@
-/* trim.h - Release the disk space of the settled frames in a detached segment. */
+/* trim.h - Release the disk space of the resolved frames in a detached segment. */
 #ifndef MPQ_ACK_TRIM_H
 #define MPQ_ACK_TRIM_H
 

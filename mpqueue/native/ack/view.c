@@ -93,12 +93,12 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
     /* In a segment that has left the ring, only the frames of held items are preserved. */
     const bool local = mpq_consumer_lock_if_local(consumer);
     const struct mpq_entry *entry = mpq_held_find(consumer, item->seq);
-    const bool intact = entry != NULL && entry->state != MPQ_ENTRY_SETTLED;
+    const bool intact = entry != NULL && entry->state != MPQ_ENTRY_RESOLVED;
     mpq_consumer_unlock_if_local(consumer, local);
     return intact;
 }
 
-mpq_status mpq_check_item_settled(struct mpq_consumer *consumer, struct mpq_error *error)
+mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_status status = mpq_check_control(queue, error);

@@ -5,11 +5,11 @@
  * bitmap of the acks of recently read items, has a fixed size, so it must be able to move past an
  * item that is not acked yet.
  *
- * The window start passes settled items. It also passes an unsettled item, which then becomes held
- * (see held.c), in three cases:
+ * The window start passes resolved items. It also passes an unresolved item, which then becomes
+ * held (see held.c), in three cases:
  * - The item is delayed or already has a mark. Holding it then usually costs no write.
  * - The window is full.
- * - The item would keep settled segments from being reclaimed.
+ * - The item would keep resolved segments from being reclaimed.
  *
  * I1. Every entry from the window start up to read_seq fits in the window. */
 #include "ack/window.h"
@@ -60,7 +60,7 @@ mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struc
     struct mpq_consumer_snapshot *record = &consumer->record;
     while (record->window_start < consumer->read_seq) {
         struct mpq_entry *entry = mpq_window_entry(consumer, record->window_start);
-        if (entry->seq == record->window_start && entry->state != MPQ_ENTRY_SETTLED) {
+        if (entry->seq == record->window_start && entry->state != MPQ_ENTRY_RESOLVED) {
             record->window_position = entry->position;
             if (entry->state == MPQ_ENTRY_LOST ||
                 MPQ_LIKELY(!entry->marked && entry->state != MPQ_ENTRY_DELAYED &&

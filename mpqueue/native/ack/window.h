@@ -23,10 +23,10 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
                                     const struct mpq_scan_result *frame,
                                     enum mpq_entry_state state);
 
-/* Moves the window start past the items that are settled or should be held (see window.c). If
+/* Moves the window start past the items that are resolved or should be held (see window.c). If
  * necessary, also holds further items until the window is empty or covers `seq`. Pass 0 if no
  * particular seq is needed. Fails if an item cannot be held. The caller must commit the consumer
- * record before it settles another item. */
+ * record before it resolves another item. */
 mpq_status mpq_window_advance(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error);
 
 #endif

@@ -3,7 +3,7 @@
  * I1. At most one handle has the role. It holds a file lock that the kernel releases if the process
  *     dies.
  * I2. Only the consumer's memory records which items are in flight, so a new consumer treats them
- *     like any other unsettled items. Their attempt counts are kept (see ack/attempts.c).
+ *     like any other unresolved items. Their attempt counts are kept (see ack/attempts.c).
  * I3. Acks are stored in the control file, which survives a process crash, and in the cursor file,
  *     which survives a reboot. */
 #include "consumer/consumer.h"

@@ -4,7 +4,7 @@
  * scan reaches it. The scan therefore runs ahead when the order depends on an unread copy.
  *
  * I1. consumer->copies covers the position and the due time of every unread copy.
- * I2. Settling an original overwrites the due time in its mark. If a crash undoes that ack, the
+ * I2. Resolving an original overwrites the due time in its mark. If a crash undoes that ack, the
  *     original takes its due time and attempts from the copy, which was made durable first. */
 #include "consumer/copies.h"
 
@@ -119,7 +119,7 @@ static void find_held(struct mpq_consumer *consumer, struct delayed_copies *copi
         const struct mpq_heap_node node = consumer->delays.nodes[i];
         if (node.entry->copied)
             add(consumer, copies,
-                (struct delayed_copy){mpq_entry_original_seq(consumer, node.entry), node.key,
+                (struct delayed_copy){mpq_entry_original_seq(consumer, node.entry), node.rank,
                                       node.entry->attempts});
     }
 }
@@ -137,9 +137,10 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
     qsort(copies->list, copies->count, sizeof *copies->list, compare);
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true); entry != NULL;
          entry = mpq_entry_next(consumer, entry->seq + 1, true)) {
-        const struct delayed_copy key = {.original_seq = mpq_entry_original_seq(consumer, entry)};
+        const struct delayed_copy wanted = {.original_seq =
+                                                mpq_entry_original_seq(consumer, entry)};
         const struct delayed_copy *copy =
-            bsearch(&key, copies->list, copies->count, sizeof key, compare);
+            bsearch(&wanted, copies->list, copies->count, sizeof wanted, compare);
         if (copy == NULL)
             continue;
         if (!mpq_heap_reserve(consumer->queue->io, &consumer->delays))

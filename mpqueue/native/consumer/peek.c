@@ -24,9 +24,10 @@
  */
 static struct mpq_entry *ready_after(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
-    const uint64_t key = entry != NULL ? mpq_heap_key(&consumer->ready, entry) + 1 : 0;
-    struct mpq_entry *next = mpq_ready_from(consumer, key);
-    return next == NULL && key < MPQ_KEY_OVERDUE ? mpq_ready_from(consumer, MPQ_KEY_OVERDUE) : next;
+    const uint64_t rank = entry != NULL ? mpq_heap_rank(&consumer->ready, entry) + 1 : 0;
+    struct mpq_entry *next = mpq_ready_from(consumer, rank);
+    return next == NULL && rank < MPQ_RANK_OVERDUE ? mpq_ready_from(consumer, MPQ_RANK_OVERDUE)
+                                                   : next;
 }
 
 static bool awaits_dead_letter(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
@@ -43,7 +44,7 @@ static mpq_status scan_until_known(struct mpq_consumer *consumer, uint32_t count
     uint32_t known = 0;
     for (const struct mpq_entry *entry = ready_after(consumer, NULL);
          entry != NULL && known < count &&
-         !mpq_scan_goes_first(consumer, mpq_heap_key(&consumer->ready, entry));
+         !mpq_scan_goes_first(consumer, mpq_heap_rank(&consumer->ready, entry));
          entry = ready_after(consumer, entry))
         known += !awaits_dead_letter(consumer, entry);
     while (status == MPQ_OK && known < count &&
@@ -92,10 +93,10 @@ static uint64_t discard_scanned(struct mpq_consumer *consumer, uint64_t first, u
     for (const struct mpq_entry *entry = mpq_entry_next(consumer, first, false);
          entry != NULL && entry->seq < end; entry = mpq_entry_next(consumer, entry->seq + 1, false))
         if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
-            mpq_settle(consumer, entry->seq, entry->extent, MPQ_SETTLE_SKIP);
+            mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_SKIP);
             dropped++;
         }
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     return dropped;
 }
 

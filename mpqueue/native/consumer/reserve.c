@@ -57,7 +57,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
 }
 
 /* Reads and verifies an item from the ready heap. If it is corrupt, returns MPQ_CORRUPT and, except
- * during a peek, settles the item as lost. */
+ * during a peek, resolves the item as lost. */
 static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *entry,
                              struct mpq_scan_result *out, struct mpq_error *error)
 {
@@ -89,10 +89,10 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (status != MPQ_OK)
         return status;
     if (range->first == 0)
-        consumer->fairness.pass_end = MPQ_KEY_RETRY | consumer->fairness.retries;
+        consumer->fairness.pass_end = MPQ_RANK_RETRY | consumer->fairness.retries;
     struct mpq_entry *entry = mpq_ready_from(consumer, range->first);
-    if (entry != NULL && mpq_heap_key(&consumer->ready, entry) < range->end) {
-        range->next = mpq_heap_key(&consumer->ready, entry) + 1;
+    if (entry != NULL && mpq_heap_rank(&consumer->ready, entry) < range->end) {
+        range->next = mpq_heap_rank(&consumer->ready, entry) + 1;
         return read_ready(consumer, entry, out, error);
     }
     status = mpq_scan_next(consumer, out, error);
@@ -105,9 +105,9 @@ static mpq_status next_in_range(struct mpq_consumer *consumer, struct mpq_range 
     if (is_incomplete(consumer, range))
         return MPQ_EMPTY;
     do
-        entry = mpq_ready_from(consumer, MPQ_KEY_OVERDUE);
+        entry = mpq_ready_from(consumer, MPQ_RANK_OVERDUE);
     while (entry != NULL && mpq_separate(consumer, entry));
-    if (entry == NULL || mpq_heap_key(&consumer->ready, entry) >= consumer->fairness.pass_end)
+    if (entry == NULL || mpq_heap_rank(&consumer->ready, entry) >= consumer->fairness.pass_end)
         return MPQ_EMPTY;
     range->next = range->end;
     return read_ready(consumer, entry, out, error);
@@ -127,7 +127,7 @@ static inline mpq_status next_known(struct mpq_consumer *consumer, struct mpq_sc
         if (MPQ_LIKELY(status != MPQ_EMPTY || consumer->ready.count == 0))
             return status;
     }
-    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_KEY_CRASHED)) {
+    if (MPQ_UNLIKELY(mpq_heap_min(&consumer->ready) >= MPQ_RANK_CRASHED)) {
         while (consumer->ready.count != 0 && mpq_separate(consumer, mpq_heap_top(&consumer->ready)))
             ;
         if (consumer->ready.count == 0)
@@ -495,8 +495,8 @@ static mpq_status skip_guarded(struct mpq_consumer *consumer, uint64_t *seq,
     if ((status == MPQ_OK || status == MPQ_EMPTY) && consumer->ready.count != 0) {
         const struct mpq_entry *entry = mpq_heap_top(&consumer->ready);
         *seq = entry->seq;
-        mpq_settle(consumer, *seq, entry->extent, MPQ_SETTLE_SKIP);
-        mpq_settle_commit(consumer);
+        mpq_resolve(consumer, *seq, entry->extent, MPQ_RESOLVE_SKIP);
+        mpq_resolve_commit(consumer);
         status = MPQ_OK;
     } else if (status == MPQ_EMPTY) {
         status = empty_or_sealed(consumer, error);

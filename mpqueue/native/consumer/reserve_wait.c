@@ -116,7 +116,7 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map)
 /* If a producer claimed the frame at the read position and then died, turns the frame into a gap.
  * Returns true if the caller should flush to make the frame readable. Returns false if there is no
  * frame, it is already readable, or a live producer has not published it yet. */
-static bool resolve_head(struct mpq_consumer *consumer)
+static bool clear_claim(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_segment *segment;
@@ -143,7 +143,7 @@ static mpq_status unblock_head(struct mpq_consumer *consumer, bool orphans_only,
     *cleared = false;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     const uint64_t position = consumer->read_position;
-    bool flush = (!orphans_only || mpq_head_orphaned(consumer, true)) && resolve_head(consumer);
+    bool flush = (!orphans_only || mpq_head_orphaned(consumer, true)) && clear_claim(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     /* A poisoned queue cannot flush, but its durable items remain readable. */
     if (!flush || mpq_load(queue->control->poison_errno) != 0)

@@ -1,8 +1,8 @@
 /* scan.c - Advance through the frames to the next deliverable item.
  *
- * The scan visits each frame once, in sequence order, and skips gaps and settled items. It stops at
- * an unpublished frame if the producer is alive, and turns that frame into a gap if the producer is
- * dead. Therefore no new item can appear behind the read position.
+ * The scan visits each frame once, in sequence order, and skips gaps and resolved items. It stops
+ * at an unpublished frame if the producer is alive, and turns that frame into a gap if the producer
+ * is dead. Therefore no new item can appear behind the read position.
  *
  * I1. The scan returns an item only if its header and body checksums are valid.
  * I2. Under the policies `sync` and `group`, it reads nothing above the durable watermark. */
@@ -42,17 +42,17 @@ static enum step stop(struct mpq_scan_result *out, mpq_status status)
     return STEP_STOP;
 }
 
-static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_result *out)
+static enum step resolve_gap(struct mpq_consumer *consumer, struct mpq_scan_result *out)
 {
     const uint64_t seq = out->frame.header.seq;
     if ((out->frame.header.flags & MPQ_FLAG_BATCH_FIRST) != 0)
         (void)mpq_claim_to_gap(consumer->queue, out->segment, out->offset, &out->frame);
-    bool already_settled = mpq_is_acked(consumer->queue, seq);
-    (void)mpq_window_append(consumer, out, MPQ_ENTRY_SETTLED);
-    if (!already_settled) {
+    bool already_resolved = mpq_is_acked(consumer->queue, seq);
+    (void)mpq_window_append(consumer, out, MPQ_ENTRY_RESOLVED);
+    if (!already_resolved) {
         if (consumer->queue->dedup != NULL)
             mpq_dedup_invalidate(consumer->queue, seq);
-        mpq_settle(consumer, seq, out->frame.extent, MPQ_SETTLE_GAP);
+        mpq_resolve(consumer, seq, out->frame.extent, MPQ_RESOLVE_GAP);
     }
     return STEP_CONTINUE;
 }
@@ -62,13 +62,13 @@ static enum step settle_gap(struct mpq_consumer *consumer, struct mpq_scan_resul
 static enum step step_due(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                           struct mpq_error *error)
 {
-    const uint64_t key = mpq_fairness_inherit(consumer, out);
-    if (key == 0)
+    const uint64_t rank = mpq_fairness_inherit(consumer, out);
+    if (rank == 0)
         return STEP_ITEM;
     struct mpq_entry *entry = mpq_ready_entry(consumer, out);
     if (entry == NULL)
         return stop(out, mpq_fail_memory(consumer, error));
-    mpq_heap_set(&consumer->ready, entry, key);
+    mpq_heap_set(&consumer->ready, entry, rank);
     return STEP_CONTINUE;
 }
 
@@ -85,12 +85,12 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
         return stop(out, mpq_fail_memory(consumer, error));
     mpq_delay_begin(consumer, mpq_window_append(consumer, out, MPQ_ENTRY_READY), deadline);
     mpq_scan_publish(consumer);
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     return STEP_CONTINUE;
 }
 
 /* Starts tracking the mark of the frame at the read position. Within the ack window, the
- * window decides whether an item is settled. A crash can leave a mark that disagrees, so the mark
+ * window decides whether an item is resolved. A crash can leave a mark that disagrees, so the mark
  * is corrected before the window start passes it. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
@@ -102,8 +102,8 @@ static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_resu
         return error->status;
     mpq_held_dirty(consumer, segment, position);
     if (acked)
-        mpq_held_write_settled(consumer, position);
-    else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_SETTLED)
+        mpq_held_write_resolved(consumer, position);
+    else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_RESOLVED)
         mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
     out->marked = true;
     return MPQ_OK;
@@ -119,7 +119,7 @@ static enum step step_published(struct mpq_consumer *consumer, struct mpq_scan_r
         mpq_mark_code(header->state) != 0 && adopt_mark(consumer, out, acked, error) != MPQ_OK)
         return stop(out, error->status);
     if (acked) {
-        (void)mpq_window_append(consumer, out, MPQ_ENTRY_SETTLED);
+        (void)mpq_window_append(consumer, out, MPQ_ENTRY_RESOLVED);
         return STEP_CONTINUE;
     }
     if (MPQ_LIKELY(mpq_body_is_valid(queue, out->segment, out->offset, header))) {
@@ -148,7 +148,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     out->attempts = 0;
     out->confirmed = out->marked = false;
     if (out->frame.code == MPQ_GAP)
-        return settle_gap(consumer, out);
+        return resolve_gap(consumer, out);
     if (out->frame.code == MPQ_CLAIMED) {
         const uint64_t claimant = MPQ_STATE_INC(header->state);
         if (!mpq_member_is_dead(queue, claimant)) {
@@ -160,7 +160,7 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
          * again. */
         if (!mpq_claim_to_gap(queue, out->segment, out->offset, &out->frame))
             return STEP_CONTINUE;
-        return settle_gap(consumer, out);
+        return resolve_gap(consumer, out);
     }
     return step_published(consumer, out, error);
 }
@@ -263,7 +263,7 @@ mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *
         consumer->record.window_position = consumer->read_position;
         consumer->record_changed = true;
     }
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     if (!consumer->blocked_on_claim && consumer->claimed_at != consumer->read_position &&
         mpq_load(control->blocked_on_claim) != 0)
         mpq_store(control->blocked_on_claim, 0);
@@ -280,7 +280,7 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
     mpq_heap_set(&consumer->ready, entry, seq);
     if (entry->copied) /* This can raise SIGBUS, so the entry joins the heap first. */
-        mpq_heap_set(&consumer->ready, entry, mpq_ready_key(consumer, entry));
+        mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
     mpq_scan_publish(consumer);
     return entry;
 }

@@ -21,11 +21,11 @@
  *   claim        Frames that a producer has allocated but not yet published.
  *   gap          A claimed frame that was abandoned because its producer died or failed.
  *   roll         The move of the tail into the next segment.
- *   settled      Never to be delivered again: acked, skipped, lost or a gap.
- *   ack window   The bitmap that records which of the most recently read items are settled.
- *   window start The first sequence number in the ack window. Items below it are settled or held.
- *   held         Not settled, although the window start has passed it.
- *   mark         A frame's state word when it records whether the item is held or settled.
+ *   resolved     Never to be delivered again: acked, skipped, lost or a gap.
+ *   ack window   The bitmap that records which of the most recently read items are resolved.
+ *   window start The first sequence number in the ack window. Items below it are resolved or held.
+ *   held         Not resolved, although the window start has passed it.
+ *   mark         A frame's state word when it records whether the item is held or resolved.
  *   watermark    The position below which all frames are complete and flushed.
  *   member       An open handle of the queue in some process.
  *   incarnation  The number that identifies a member.
@@ -71,17 +71,17 @@
  * word depends on the code:
  *   DELAYED  The producer's incarnation. The item is held, and its extension has the due time.
  *   HELD     4 check bits, 16 bits of attempts, and 36 bits for the due time of a retry.
- *   SETTLED  4 check bits and a 52-bit mark number. The mark takes effect when `settled_marks` in
- *            the consumer record or the cursor reaches that number. Until then, the item is held.
- */
+ *   RESOLVED 4 check bits and a 52-bit mark number. The mark takes effect when
+ *            `committed_mark_number` in the consumer record or the cursor reaches that number.
+ *            Until then, the item is held. */
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
-#define MPQ_MARK_SETTLED 0x69u
+#define MPQ_MARK_RESOLVED 0x69u
 /* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
  * mean that there is no due time. Any value except 0 also means that the last attempt is confirmed:
  * no other item can have caused it to fail (see ack/attempts.c). */
 #define MPQ_MARK_DUE_SHIFT 26
-/* The state of the first frame of a hole. A hole is a series of settled frames whose disk blocks
+/* The state of the first frame of a hole. A hole is a series of resolved frames whose disk blocks
  * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
  * the hole divided by 32. Readers treat a hole as padding. */
 #define MPQ_HOLE 0x96u
@@ -192,7 +192,7 @@ struct mpq_roll {
      * Recovery reads this field only if the cursor file is lost. */
     uint64_t detached;
     /* 0 until the segment is trimmed. After that, the number of bytes that count toward
-     * max_segments. Trimming frees the disk blocks of a segment's settled frames. */
+     * max_segments. Trimming frees the disk blocks of a segment's resolved frames. */
     uint64_t trimmed_bytes;
     uint64_t reserved[5];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
@@ -213,7 +213,7 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 /* ---- meta ------------------------------------------------------------------------------------ */
 
-/* The meta file stores an upper bound on segment generations (generation_mark). When a new
+/* The meta file stores an upper bound on segment generations (generation_high_water). When a new
  * segment's generation reaches the bound, the bound is raised to that generation plus this value.
  * This happens only after the segment file is durable. */
 #define MPQ_GENERATION_BLOCK 1024u
@@ -227,8 +227,8 @@ _Static_assert(sizeof(struct mpq_watermark) == 32, "watermark record is 32 bytes
 
 struct mpq_options { /* a value of 0 disables an optional setting */
     uint64_t segment_size; /* bytes, >= 64 KiB, multiple of 4096, <= 1 GiB */
-    uint64_t capacity; /* maximum number of unsettled items */
-    uint64_t max_bytes; /* limit on the total extent of unsettled frames */
+    uint64_t capacity; /* maximum number of unresolved items */
+    uint64_t max_bytes; /* limit on the total extent of unresolved frames */
     uint64_t max_item; /* maximum body size in bytes, <= 2 GiB */
     uint64_t interval_ns;
     uint64_t ack_linger_ns;
@@ -282,8 +282,8 @@ struct mpq_meta_slot {
     uint64_t hash_seed;
     uint64_t created_at; /* when the queue was created, in ns since 1970 */
     uint64_t epoch;
-    uint64_t seq_mark; /* high-water mark: every sequence number issued is below it */
-    uint64_t generation_mark; /* high-water mark: every generation used is below it */
+    uint64_t seq_high_water; /* Every sequence number issued is below it. */
+    uint64_t generation_high_water; /* Every generation used is below it. */
     uint64_t inode; /* inode of meta itself; a mismatch shows that the queue was copied */
     uint64_t device;
     uint32_t poison_errno; /* 0 or the errno of the failed flush */
@@ -298,9 +298,9 @@ struct mpq_meta_slot {
      * entry's epoch equals `epoch`, the backup has not been opened yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     uint8_t reserved[744];
-    uint32_t keys_count; /* number of entries in `keys`; 0 if no encryption key has been used */
+    uint32_t encryption_key_count; /* 0 if no encryption key has been used */
     uint32_t reserved1;
-    struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
+    struct mpq_encryption_key encryption_keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     /* The secret that protects deduplication keys in an encrypted queue, masked with a value
      * derived from the newest encryption key. See codecs/keys.py. */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
@@ -308,7 +308,8 @@ struct mpq_meta_slot {
     uint64_t hash; /* checksum of the preceding bytes, with seed 0 */
 };
 _Static_assert(sizeof(struct mpq_meta_slot) == MPQ_PAGE, "a meta slot is a page");
-_Static_assert(offsetof(struct mpq_meta_slot, keys_count) == 2048, "encryption keys start at 2048");
+_Static_assert(offsetof(struct mpq_meta_slot, encryption_key_count) == 2048,
+               "encryption keys start at 2048");
 
 /* Each static segment header is followed by a snapshot of the used part of the meta slot, and by
  * the XXH64 (seed 0) of that snapshot. Only repair reads it, to restore a lost meta file. */
@@ -343,8 +344,8 @@ struct mpq_cursor_attempt {
 };
 
 struct mpq_totals { /* Lifetime counters. The cursor preserves them across system crashes. */
-    uint64_t settled_items; /* acked + gaps + lost + skipped */
-    uint64_t settled_bytes; /* total extent of the settled items, where known */
+    uint64_t resolved_items; /* acked + gaps + lost + skipped */
+    uint64_t resolved_bytes; /* total extent of the resolved items, where known */
     uint64_t acked_items;
     uint64_t gap_items; /* claims whose producer died or failed */
     uint64_t lost_items; /* items lost to corruption */
@@ -376,9 +377,9 @@ struct mpq_cursor_slot {
     uint32_t attempts_count; /* used only in format 1 */
     /* The number of items that the ack bitmap covers. Bit 0 represents the window start rounded
      * down to a multiple of 32, and each further bit represents the next sequence number. No item
-     * beyond the bitmap is settled. */
+     * beyond the bitmap is resolved. */
     uint32_t window;
-    uint64_t claimed_items; /* lifetime count; subtract totals.settled_items for the backlog */
+    uint64_t claimed_items; /* lifetime count; subtract totals.resolved_items for the backlog */
     uint64_t claimed_bytes;
     uint64_t durable_items; /* claimed items that a completed flush covered */
     uint64_t recoveries; /* lifetime count of rebuilds of the control file */
@@ -389,7 +390,7 @@ struct mpq_cursor_slot {
     uint64_t dead_items; /* items acked because they were moved to the dead-letter queue */
     uint64_t moved_items; /* items acked because they were copied to the tail */
     uint64_t held_items;
-    uint64_t settled_marks; /* lifetime count of MPQ_MARK_SETTLED marks */
+    uint64_t committed_mark_number; /* the last committed mark number */
     uint64_t reserved[27];
     uint64_t hash; /* checksum of the slot with this field zeroed, seeded with the hash seed */
 };
@@ -450,7 +451,7 @@ _Static_assert(sizeof(struct mpq_dedup_ring) == 128, "the dedup header fills one
 #define MPQ_RING_EMPTY 0x00u /* no usable file exists for this entry */
 #define MPQ_RING_PREPARING 0x0Fu
 #define MPQ_RING_PREPARED 0x33u /* the file exists durably, and is ready or in use */
-#define MPQ_RING_KEPT 0x55u /* all items are durably settled; the file is kept for reuse */
+#define MPQ_RING_KEPT 0x55u /* all items are durably resolved; the file is kept for reuse */
 
 struct mpq_ring_entry {
     _Atomic uint64_t state; /* MPQ_STATE(incarnation, MPQ_RING_*) */
@@ -476,7 +477,7 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
-    _Atomic uint64_t settled_marks; /* lifetime count of MPQ_MARK_SETTLED marks */
+    _Atomic uint64_t committed_mark_number; /* the last committed mark number */
     _Atomic uint64_t totals[8]; /* struct mpq_totals */
     _Atomic uint64_t check; /* checksum of the preceding words */
 };
@@ -570,7 +571,7 @@ struct mpq_control {
     _Atomic uint32_t poison_stage;
     _Atomic uint32_t sealed;
     _Atomic uint32_t fault; /* set when an invariant is violated; all further claims fail */
-    _Atomic uint64_t seq_mark; /* copy of meta's seq_mark; puts use only numbers below it */
+    _Atomic uint64_t seq_high_water; /* copied from meta; puts use only numbers below it */
     _Atomic uint64_t config_number; /* incremented whenever the options change */
     /* The oldest segment in the ring. Only reclamation advances it. */
     _Atomic uint64_t oldest_generation;
@@ -579,7 +580,7 @@ struct mpq_control {
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
-    _Atomic uint64_t generation_mark; /* copy of meta's generation_mark; it may lag behind */
+    _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
     /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
@@ -632,7 +633,7 @@ struct mpq_control {
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
-    _Atomic uint64_t lost_segments; /* files with unsettled items that were missing or unreadable */
+    _Atomic uint64_t lost_segments; /* missing or unreadable files with unresolved items */
     _Atomic uint64_t delayed_items; /* gauge: delayed items below read_position */
     /* State shared by the members that flush. */
     /* Incarnation of the member that is flushing on behalf of all waiters, or 0. */
@@ -660,7 +661,7 @@ struct mpq_control {
      * allocated one since. It is only used for diagnosis. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
-     * been settled since. It is only used for diagnosis. */
+     * been resolved since. It is only used for diagnosis. */
     _Atomic uint64_t refused_dead_seq;
     /* The monotonic time until which the consumer withholds ready items because of a suspect (see
      * retry/isolation.c), or 0. It is only used for diagnosis. */

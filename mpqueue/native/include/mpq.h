@@ -190,9 +190,9 @@ MPQ_CHECKED mpq_status mpq_options_set(struct mpq_queue *queue, uint32_t given,
 struct mpq_meta_info { /* metadata that can be read without opening the queue */
     uint8_t uuid[16];
     char codec[32]; /* NUL padded */
-    uint32_t keys_count;
+    uint32_t encryption_key_count;
     /* The meta file records the id and a check value of each encryption key, never the key. */
-    struct mpq_encryption_key keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
+    struct mpq_encryption_key encryption_keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
 };
 /* Reads the meta file without joining, recovering or modifying the queue. Fails with the same
@@ -391,8 +391,8 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
  *   MPQ_OK       *item is filled.
  *   MPQ_EMPTY    No item is ready.
  *   MPQ_AGAIN    Blocking work is needed first. Call mpq_reserve_wait and retry.
- *   MPQ_SEALED   Every item is settled, and the queue is sealed or this handle was shut down.
- *                After a shutdown with `at_once`, unsettled items may remain.
+ *   MPQ_SEALED   Every item is resolved, and the queue is sealed or this handle was shut down.
+ *                After a shutdown with `at_once`, unresolved items may remain.
  *   MPQ_CORRUPT  Corrupt data was skipped and counted as lost. Retry to continue. */
 MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq_item *item,
                                        struct mpq_error *error);
@@ -499,11 +499,11 @@ MPQ_CHECKED bool mpq_copy_out(void *to, const void *from, size_t bytes);
  * item's data. If the result is false, the file may have been reused, so the data must be
  * discarded. The consumer must be open. */
 bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item);
-/* Determines why mpq_item_intact returned false. MPQ_OK means that the item was settled normally,
+/* Determines why mpq_item_intact returned false. MPQ_OK means that the item was resolved normally,
  * so the caller can go on to read another item. MPQ_INTERNAL means that the control file was
  * overwritten, so every further read would fail in the same way. */
-MPQ_CHECKED mpq_status mpq_check_item_settled(struct mpq_consumer *consumer,
-                                              struct mpq_error *error);
+MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
+                                               struct mpq_error *error);
 /* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
  * reused while this process or a forked child references the mapping. Returns NULL on failure or
  * if space is short, in which case the caller copies the body. */
@@ -631,15 +631,15 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     /* The number of deduplication keys in the window, and the number of corrupt key records that
      * the last recovery found. */
     uint64_t keys_remembered, keys_damaged;
-    uint64_t settled_items, settled_bytes;
-    uint64_t depth; /* enqueued - settled */
+    uint64_t resolved_items, resolved_bytes;
+    uint64_t depth; /* enqueued - resolved */
     uint64_t backlog_bytes;
     uint64_t ready_items, reserved_items, reserved_bytes, delayed_items;
     uint64_t unsynced_items, unsynced_bytes;
-    uint64_t floor; /* the lowest seq that is not settled */
+    uint64_t floor; /* the lowest seq that is not resolved */
     uint64_t next_seq, read_seq, epoch;
     uint64_t floor_lag_items; /* next_seq - floor */
-    /* The time since the oldest unsettled item became ready, or 0. Delayed items are ignored. */
+    /* The time since the oldest unresolved item became ready, or 0. Delayed items are ignored. */
     uint64_t oldest_age_ns;
     uint64_t segments, kept_segments, disk_bytes, capacity_bytes, free_bytes;
     uint64_t allocated_free_bytes; /* unused space in the last segment and the prepared one */

@@ -121,7 +121,7 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
 /* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
  * and stores its sequence number in *seq, or returns 0 if there are none. A caller that skips
  * corrupt data before the padding must count only the items below *seq as lost. The items that the
- * padding replaced were already settled when it was written. */
+ * padding replaced were already resolved when it was written. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 

@@ -3,8 +3,8 @@
  * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's
  * checksums do not cover it, so it has its own check bits.
  *
- * I1. A single-bit error never makes a held item appear settled, unless its MPQ_MARK_SETTLED mark
- *     was already written and only awaited the commit. It never makes a settled item appear held.
+ * I1. A single-bit error never makes a held item appear resolved, unless its MPQ_MARK_RESOLVED mark
+ *     was already written and only awaited the commit. It never makes a resolved item appear held.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
  *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"
@@ -26,7 +26,7 @@ static uint64_t encode(unsigned code, uint64_t payload)
 
 unsigned mpq_mark_code(uint64_t state)
 {
-    static const uint8_t codes[] = {MPQ_MARK_DELAYED, MPQ_MARK_HELD, MPQ_MARK_SETTLED};
+    static const uint8_t codes[] = {MPQ_MARK_DELAYED, MPQ_MARK_HELD, MPQ_MARK_RESOLVED};
     for (unsigned i = 0; i < sizeof codes; i++) {
         const unsigned different = MPQ_STATE_CODE(state) ^ codes[i];
         if ((different & (different - 1)) == 0)
@@ -42,7 +42,7 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
     struct mpq_mark mark = {.present = code != 0};
     if (code == 0 || code == MPQ_MARK_DELAYED || encode(0, payload) >> 8 != state >> 8)
         return mark;
-    if (code == MPQ_MARK_SETTLED) {
+    if (code == MPQ_MARK_RESOLVED) {
         mark.number = payload;
         return mark;
     }
@@ -59,15 +59,16 @@ uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due)
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);
 }
 
-uint64_t mpq_mark_settled(uint64_t number)
+uint64_t mpq_mark_resolved(uint64_t number)
 {
-    return encode(MPQ_MARK_SETTLED, number);
+    return encode(MPQ_MARK_RESOLVED, number);
 }
 
-bool mpq_mark_is_held(uint64_t state, uint64_t settled_marks)
+bool mpq_mark_is_held(uint64_t state, uint64_t committed_mark_number)
 {
     const unsigned code = mpq_mark_code(state);
-    return code == MPQ_MARK_SETTLED ? mpq_mark_decode(state).number > settled_marks : code != 0;
+    return code == MPQ_MARK_RESOLVED ? mpq_mark_decode(state).number > committed_mark_number
+                                     : code != 0;
 }
 
 uint64_t mpq_hole_encode(uint64_t bytes)

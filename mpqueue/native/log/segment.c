@@ -644,9 +644,9 @@ static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t gener
     struct mpq_tail_snapshot tail;
     if (!mpq_tail_read_verified(control, &tail))
         return mpq_fail_overwritten(queue, error);
-    if (tail.next_seq + ahead > mpq_load(control->seq_mark))
+    if (tail.next_seq + ahead > mpq_load(control->seq_high_water))
         seq_bound = tail.next_seq + ahead + MPQ_SEQ_BLOCK;
-    if (generation >= mpq_load(control->generation_mark))
+    if (generation >= mpq_load(control->generation_high_water))
         generation_bound = generation + MPQ_GENERATION_BLOCK;
     return seq_bound == 0 && generation_bound == 0
                ? MPQ_OK

@@ -114,11 +114,11 @@ static MPQ_INLINE mpq_status check_capacity(struct mpq_queue *queue,
     if (MPQ_LIKELY(capacity == 0 && max_bytes == 0))
         return MPQ_OK;
     struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(control);
-    uint64_t items = tail->items > consumer.totals.settled_items
-                         ? tail->items - consumer.totals.settled_items
+    uint64_t items = tail->items > consumer.totals.resolved_items
+                         ? tail->items - consumer.totals.resolved_items
                          : 0;
-    uint64_t used = tail->bytes > consumer.totals.settled_bytes
-                        ? tail->bytes - consumer.totals.settled_bytes
+    uint64_t used = tail->bytes > consumer.totals.resolved_bytes
+                        ? tail->bytes - consumer.totals.resolved_bytes
                         : 0;
     if (capacity != 0 && items + count > capacity)
         return fail_full(queue, MPQ_FULL_CAPACITY, error);
@@ -454,7 +454,7 @@ static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct 
             if (status == MPQ_FULL)
                 claim->need = MPQ_NEED_SPACE;
         }
-        if (status == MPQ_OK && tail.next_seq + count > mpq_load(control->seq_mark)) {
+        if (status == MPQ_OK && tail.next_seq + count > mpq_load(control->seq_high_water)) {
             claim->need = MPQ_NEED_HIGH_WATER_MARK;
             claim->need_generation = MPQ_POSITION_GEN(tail.position);
             status = MPQ_AGAIN;

@@ -52,7 +52,7 @@ struct mpq_claim {
 
 /* Claims frames for `items` and records the claim in `guard`. The caller holds queue->mutex and
  * has set claim->kind and claim->dedup. With deduplication, `items` must be dedup->new_items.
- * After MPQ_AGAIN or MPQ_FULL, claim->need gives the condition to resolve before retrying. */
+ * After MPQ_AGAIN or MPQ_FULL, claim->need gives the condition to meet before retrying. */
 mpq_status mpq_claim(struct mpq_queue *queue, const struct mpq_item_in *items, uint32_t count,
                      const struct mpq_lock_wait *wait, struct mpq_guard *guard,
                      struct mpq_claim *claim, struct mpq_error *error);

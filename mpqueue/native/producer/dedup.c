@@ -14,7 +14,7 @@
  *     a key above `count`, and a key can be missing from its bucket only if its producer died
  *     during the insertion.
  * I3. A key is ignored if its claim is a gap. Frames below the window start may be gone, so the
- *     consumer invalidates a gap's key before it settles the gap.
+ *     consumer invalidates a gap's key before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last. */
 #include "producer/dedup.h"
@@ -251,7 +251,7 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
     MPQ_ASSERT_HEADER_LOCKED(queue);
     struct mpq_dedup_batch *keyed = claim->dedup;
     struct mpq_control *control = queue->control;
-    /* SYNC keys: this acquire pairs with the release when the consumer settles a gap after
+    /* SYNC keys: this acquire pairs with the release when the consumer resolves a gap after
      * invalidating its key. */
     const struct bounds bounds = {
         .window_start = mpq_consumer_record_read(control).window_start,

@@ -29,7 +29,7 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
                           const struct mpq_call *call, struct mpq_error *error);
 
 /* Invalidates the deduplication key, if any, of the failed put that left a gap at `seq`, so that
- * the key can be put again. Call this before settling the gap. */
+ * the key can be put again. Call this before resolving the gap. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);
 void mpq_count_duplicates(struct mpq_queue *queue, const struct mpq_dedup_batch *keyed);
 

@@ -222,7 +222,7 @@ static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call 
 
 static bool is_empty(const struct mpq_queue *queue)
 {
-    return mpq_consumer_record_read(queue->control).totals.settled_items >=
+    return mpq_consumer_record_read(queue->control).totals.resolved_items >=
            mpq_tail_read(queue->control).items;
 }
 

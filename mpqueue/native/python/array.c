@@ -70,7 +70,7 @@ static int run_wait(struct consumer_object *self, struct mpq_run *run, uint64_t 
 }
 
 /* Fills in the batch `self` with the items of `run` and a view of their memory. Returns false on
- * failure. A failure without an exception means that another thread settled the items, and the
+ * failure. A failure without an exception means that another thread resolved the items, and the
  * caller should reserve again. */
 static bool run_export(struct reserved_object *self, const struct mpq_run *run)
 {

@@ -535,7 +535,7 @@ static PyMethodDef consumer_methods[] = {
      "Returns:\n"
      "    An :class:`Item`, or None if the timeout expired.\n\n"
      "Raises:\n"
-     "    Sealed: The queue is sealed or this handle is shut down, and every item is settled.\n"
+     "    Sealed: The queue is sealed or this handle is shut down, and no unacked item remains.\n"
      "        After `shutdown(immediate=True)`, this is raised even if items remain.\n"
      "    Corrupt: Corrupt data was skipped and `on_loss` is not set. Each loss is reported\n"
      "        once. Call again to continue.\n"

@@ -25,9 +25,9 @@ PyObject *item_get_encrypted(PyObject *object, void *Py_UNUSED(closure))
 
 static PyObject *keys_tuple(const struct mpq_meta_info *info)
 {
-    PyObject *tuple = PyTuple_New((Py_ssize_t)info->keys_count);
-    for (uint32_t i = 0; tuple && i < info->keys_count; i++) {
-        const struct mpq_encryption_key *key = &info->keys[i];
+    PyObject *tuple = PyTuple_New((Py_ssize_t)info->encryption_key_count);
+    for (uint32_t i = 0; tuple && i < info->encryption_key_count; i++) {
+        const struct mpq_encryption_key *key = &info->encryption_keys[i];
         PyObject *entry = Py_BuildValue("(Iy#)", (unsigned)key->id, (const char *)key->check,
                                         (Py_ssize_t)sizeof key->check);
         if (!entry || PyTuple_SetItem(tuple, (Py_ssize_t)i, entry) < 0)

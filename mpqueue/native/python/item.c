@@ -161,7 +161,7 @@ bool item_intact(struct role *role, const struct mpq_item *item)
     if (LIKELY(status == MPQ_OK)) {
         if (LIKELY(mpq_item_intact(role->consumer, item)))
             return true;
-        status = mpq_check_item_settled(role->consumer, &error);
+        status = mpq_check_item_resolved(role->consumer, &error);
         if (status == MPQ_OK)
             return false;
     }

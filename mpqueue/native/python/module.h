@@ -617,7 +617,7 @@ int reserved_begin(struct reserved_object *self, size_t bytes);
 /* Returns the unused part of the buffer, for the core to copy items into. */
 struct mpq_buffer reserved_buffer(struct reserved_object *self);
 /* Adds items and releases their segment references. If an item cannot be added because of an error,
- * nacks that item and all later ones and returns -1. Omits an item that another thread settled
+ * nacks that item and all later ones and returns -1. Omits an item that another thread resolved
  * during the copy. */
 int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
 /* Shrinks the buffer to fit its contents and returns its size. */
@@ -695,7 +695,7 @@ extern PyType_Spec view_spec;
 PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range);
 /* Creates an Item and releases item->segment. `body` is NULL or a bytes object that the core has
  * filled. A peeked item is always copied and is created as settled. On failure, returns NULL and
- * nacks the item unless it was peeked. If no exception is set, another thread settled the item
+ * nacks the item unless it was peeked. If no exception is set, another thread resolved the item
  * during the copy, and the caller should reserve again. */
 PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
                     bool peeked);
@@ -703,7 +703,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
  * mpq_item_view() provides no mapping. */
 PyObject *item_exporter(struct role *role, const struct mpq_item *item);
 /* Returns true if a body that was just copied or mapped is still valid. Another thread may have
- * settled the item in the meantime, allowing its segment to be reused. In that case the result is
+ * resolved the item in the meantime, allowing its segment to be reused. In that case the result is
  * false without an exception, and the caller should reserve again. The result is false with an
  * exception if the consumer was closed or the control file was overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item);

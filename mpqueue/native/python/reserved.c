@@ -68,7 +68,7 @@ struct mpq_buffer reserved_buffer(struct reserved_object *self)
     };
 }
 
-/* Appends an item's body to the batch's buffer. Returns 1 on success, 0 if another thread settled
+/* Appends an item's body to the batch's buffer. Returns 1 on success, 0 if another thread resolved
  * the item during the copy, or -1 on error. */
 static int body_add(struct reserved_object *self, const struct mpq_item *item)
 {

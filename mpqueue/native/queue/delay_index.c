@@ -7,7 +7,7 @@
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever the consumer changes.
- * I2. Every unsettled frame between the start of the indexed range (`from` in summarize()) and
+ * I2. Every unresolved frame between the start of the indexed range (`from` in summarize()) and
  *     `ready_from` is delayed and in the index. The search for a ready item can therefore start at
  *     `ready_from`. */
 #include "queue/delay_index.h"
@@ -47,14 +47,14 @@ struct pass {
 
 /* ---- reading frames */
 
-static bool is_unsettled(const struct pass *pass, const struct mpq_frame_info *frame)
+static bool is_unresolved(const struct pass *pass, const struct mpq_frame_info *frame)
 {
     if (frame->header.seq < pass->consumer->window_start)
-        return mpq_mark_is_held(frame->header.state, pass->consumer->settled_marks);
+        return mpq_mark_is_held(frame->header.state, pass->consumer->committed_mark_number);
     return frame->code != MPQ_GAP && !mpq_is_acked(pass->queue, frame->header.seq);
 }
 
-/* Returns the first generation from `generation` on that may have unsettled items. */
+/* Returns the first generation from `generation` on that may have unresolved items. */
 static uint64_t next_generation(const struct pass *pass, uint64_t generation)
 {
     const uint64_t oldest = mpq_load(pass->queue->control->oldest_generation);
@@ -83,7 +83,7 @@ static uint64_t skip_missing(struct pass *pass, uint64_t generation)
     return UINT64_MAX;
 }
 
-/* Calls `visit` for the unsettled frames from `position` up to `end`, until it returns false.
+/* Calls `visit` for the unresolved frames from `position` up to `end`, until it returns false.
  * Returns the position at which the pass stopped. */
 static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
                              bool (*visit)(struct pass *pass, const struct mpq_frame_iter *iter))
@@ -97,7 +97,7 @@ static uint64_t visit_frames(struct pass *pass, uint64_t position, uint64_t end,
             .next = MPQ_POSITION_OFF(position),
             .limit = generation == MPQ_POSITION_GEN(end) ? MPQ_POSITION_OFF(end) : UINT64_MAX};
         while (iter.segment != NULL && mpq_frame_next(pass->queue, &iter))
-            if (is_unsettled(pass, &iter.frame) && !visit(pass, &iter))
+            if (is_unresolved(pass, &iter.frame) && !visit(pass, &iter))
                 return MPQ_POSITION(generation, iter.offset);
         const bool missing = iter.segment == NULL && position < end;
         position =

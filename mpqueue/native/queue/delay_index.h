@@ -10,7 +10,7 @@ struct mpq_delay_summary {
     uint64_t ready_since;
 };
 
-/* Summarizes the unsettled items, using `consumer` as the consumer record. `holder` is the
+/* Summarizes the unresolved items, using `consumer` as the consumer record. `holder` is the
  * incarnation of the live consumer, or 0. The caller has armed a SIGBUS guard and holds no lock. */
 struct mpq_delay_summary mpq_delays_summarize(struct mpq_queue *queue,
                                               const struct mpq_consumer_snapshot *consumer,

@@ -16,8 +16,8 @@ static void copy(struct mpq_meta_info *info, const struct mpq_meta_slot *meta)
 {
     memcpy(info->uuid, meta->uuid, sizeof info->uuid);
     memcpy(info->codec, meta->options.codec, sizeof info->codec);
-    info->keys_count = meta->keys_count;
-    memcpy(info->keys, meta->keys, sizeof info->keys);
+    info->encryption_key_count = meta->encryption_key_count;
+    memcpy(info->encryption_keys, meta->encryption_keys, sizeof info->encryption_keys);
     memcpy(info->dedup_mask, meta->dedup_mask, sizeof info->dedup_mask);
 }
 
@@ -68,14 +68,16 @@ static void add_key(struct mpq_meta_slot *meta, void *arg)
 {
     struct addition *addition = arg;
     const struct mpq_encryption_key *newest =
-        meta->keys_count != 0 ? &meta->keys[meta->keys_count - 1] : NULL;
+        meta->encryption_key_count != 0 ? &meta->encryption_keys[meta->encryption_key_count - 1]
+                                        : NULL;
     addition->stale = (newest == NULL) != (addition->newest == NULL) ||
                       (newest != NULL && !keys_equal(newest, addition->newest));
     if (addition->stale)
         return;
-    if (meta->keys_count == MPQ_MAX_ENCRYPTION_KEYS)
-        memmove(meta->keys, meta->keys + 1, --meta->keys_count * sizeof meta->keys[0]);
-    meta->keys[meta->keys_count++] = addition->key;
+    if (meta->encryption_key_count == MPQ_MAX_ENCRYPTION_KEYS)
+        memmove(meta->encryption_keys, meta->encryption_keys + 1,
+                --meta->encryption_key_count * sizeof meta->encryption_keys[0]);
+    meta->encryption_keys[meta->encryption_key_count++] = addition->key;
     memcpy(meta->dedup_mask, addition->dedup_mask, sizeof meta->dedup_mask);
 }
 

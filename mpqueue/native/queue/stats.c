@@ -96,7 +96,8 @@ static uint64_t free_in_segments(struct mpq_queue *queue, uint64_t window_positi
             difference(mpq_load(mpq_ring_at(queue, generation)->bytes) & ~MPQ_RING_CORRUPT, offset);
     if (!mpq_ring_has_space(queue, generation + 1))
         return bytes;
-    /* Settled segments count as free, because the consumer reclaims them before they are needed. */
+    /* Resolved segments count as free, because the consumer reclaims them before they are
+     * needed. */
     const uint64_t oldest =
         mpq_max64(mpq_load(queue->control->oldest_generation), MPQ_POSITION_GEN(window_position));
     const uint64_t unused =
@@ -125,7 +126,7 @@ static void add_limits(struct mpq_queue *queue, struct mpq_stats *stats, uint64_
     const struct mpq_control *control = queue->control;
     const uint64_t max_bytes = mpq_load(control->max_bytes), capacity = mpq_load(control->capacity);
     /* Estimate the frame size from the backlog. If the queue is empty, use the average of all items
-     * ever put, so that free_bytes does not jump when the last item is settled. */
+     * ever put, so that free_bytes does not jump when the last item is resolved. */
     const uint64_t average =
         mpq_max64(MPQ_FRAME_EXTENT(0, 0),
                   stats->depth != 0 ? stats->backlog_bytes / stats->depth
@@ -189,10 +190,10 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     stats->lost_bytes = totals->lost_bytes;
     stats->lost_segments = mpq_load(control->lost_segments);
     stats->torn_items = mpq_load(control->torn_items);
-    stats->settled_items = totals->settled_items;
-    stats->settled_bytes = totals->settled_bytes;
-    stats->depth = difference(tail.items, totals->settled_items);
-    stats->backlog_bytes = difference(tail.bytes, totals->settled_bytes);
+    stats->resolved_items = totals->resolved_items;
+    stats->resolved_bytes = totals->resolved_bytes;
+    stats->depth = difference(tail.items, totals->resolved_items);
+    stats->backlog_bytes = difference(tail.bytes, totals->resolved_bytes);
     const uint64_t holder = add_consumer(queue, &consumer, stats);
     if (stats->depth != 0) {
         const struct mpq_delay_summary delays = mpq_delays_summarize(queue, &consumer, holder);
@@ -201,7 +202,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
             stats->oldest_age_ns = difference(queue->io->wall_ns(queue->io), delays.ready_since);
     }
     stats->ready_items = difference(stats->depth, stats->reserved_items + stats->delayed_items);
-    /* Count only unsettled items as unsynced, by limiting the count to the depth. The result is
+    /* Count only unresolved items as unsynced, by limiting the count to the depth. The result is
      * exact if items are acked in order. */
     stats->unsynced_items =
         mpq_min64(stats->depth, difference(tail.items, mpq_load(control->durable_items)));
@@ -279,7 +280,7 @@ uint64_t mpq_depth(struct mpq_queue *queue)
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(queue->control);
     const struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
     mpq_exit(queue);
-    return difference(tail.items, consumer.totals.settled_items);
+    return difference(tail.items, consumer.totals.resolved_items);
 }
 
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max)

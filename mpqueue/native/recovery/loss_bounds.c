@@ -1,6 +1,6 @@
 /* loss_bounds.c - Determine how many items were accepted, even if their segment files are gone.
  *
- * The queue counts the items that it has accepted and settled over its whole lifetime. The
+ * The queue counts the items that it has accepted and resolved over its whole lifetime. The
  * difference is the number of items that a rebuild should find in the segments, and any shortfall
  * is the number of lost items. This file reads both counts from the previous control file, and
  * rebuild_scan.c combines them with the cursor. If the control file belongs to the current boot, no
@@ -55,8 +55,8 @@ static void read_records(const struct mpq_control *head, bool same_boot,
             bounds->accepted = mpq_max64(bounds->accepted, items);
         }
         if (consumer_record_is_valid(record)) {
-            bounds->settled = mpq_max64(bounds->settled, mpq_load(record->totals[0]));
-            bounds->settled_known = true;
+            bounds->resolved = mpq_max64(bounds->resolved, mpq_load(record->totals[0]));
+            bounds->resolved_known = true;
         }
     }
 }
@@ -122,7 +122,7 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
         bounds->window_start = mpq_load(last->window_start);
         bounds->window_position = mpq_load(last->window_position);
         bounds->held_items = mpq_load(last->held_items);
-        bounds->settled_marks = mpq_load(last->settled_marks);
+        bounds->committed_mark_number = mpq_load(last->committed_mark_number);
     }
     queue->io->close(queue->io, fd);
     return MPQ_OK;

@@ -8,7 +8,7 @@
 #include "recovery/loss_bounds.h"
 
 struct mpq_rebuild_options {
-    /* Verify every body and settle corrupt items as lost, instead of leaving them to the
+    /* Verify every body and resolve corrupt items as lost, instead of leaving them to the
      * consumer. */
     bool repair;
     bool dry_run;
@@ -30,12 +30,12 @@ struct mpq_rebuild_state {
     uint64_t last; /* generation that contains the last frame, or 0 */
     uint64_t end; /* offset just past the last frame */
     uint64_t scanned; /* position after the last scanned frame or padding */
-    uint64_t unsettled, unsettled_bytes;
+    uint64_t unresolved, unresolved_bytes;
     uint64_t delayed_end; /* see struct mpq_control */
-    uint64_t held_items, first_held, settled_marks; /* see struct mpq_consumer_record */
+    uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
     struct mpq_generations held; /* the segments with held items */
     uint64_t torn, lost, lost_bytes, lost_segments;
-    /* The number of seqs that were unsettled before the rebuild and that the scan has either found
+    /* The number of seqs that were unresolved before the rebuild and that the scan has either found
      * or counted as missing. */
     uint64_t accounted;
     uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
@@ -52,7 +52,7 @@ struct mpq_rebuild_state {
     uint64_t torn_from, torn_to; /* bytes of the current segment that await quarantine */
     uint32_t batch_count;
     uint64_t batch_seq; /* seq expected next in the partly scanned batch, or 0 if there is none */
-    /* An item of the current batch is settled, which proves that the whole batch was published. */
+    /* An item of the current batch is resolved, which proves that the whole batch was published. */
     bool batch_complete;
 };
 
@@ -74,7 +74,7 @@ struct mpq_segment *mpq_rebuild_map(struct mpq_rebuild_state *r, uint64_t genera
 void mpq_rebuild_pad(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t from,
                      uint64_t to);
 
-/* Counts the held items, which are the unsettled items below the window start, and lists their
+/* Counts the held items, which are the unresolved items below the window start, and lists their
  * segments in r->held. The list also includes the scanned segments with corrupt data, which may
  * have contained held items. */
 mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_generations *found,

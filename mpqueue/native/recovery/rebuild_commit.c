@@ -68,7 +68,7 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->window_start = r->window_start;
     head->window_position = r->window_position;
     head->held_items = r->held_items;
-    head->settled_marks = r->settled_marks;
+    head->committed_mark_number = r->committed_mark_number;
     head->next_seq = tail->next_seq;
     head->durable_position = tail->position;
     head->epoch = epoch;
@@ -76,9 +76,9 @@ static mpq_status write_cursor(struct mpq_rebuild_state *r, const struct mpq_tai
     head->totals.torn_items += r->torn;
     head->totals.lost_items += r->lost;
     head->totals.lost_bytes += r->lost_bytes;
-    head->totals.settled_items += r->lost;
+    head->totals.resolved_items += r->lost;
     head->lost_segments += r->lost_segments;
-    head->totals.settled_bytes += r->lost_bytes;
+    head->totals.resolved_bytes += r->lost_bytes;
     head->claimed_items = head->durable_items = tail->items;
     head->claimed_bytes = tail->bytes;
     if ((r->last != 0 || r->valid != 0) && !r->restored && !r->upgraded)
@@ -114,7 +114,8 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
             end = segment->bytes;
         tail.position = MPQ_POSITION(r->last, end);
     } else {
-        uint64_t used = mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_mark - 1);
+        uint64_t used =
+            mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_high_water - 1);
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1]);
         /* The window start will move to the tail, and must remain after every held item. */
@@ -125,9 +126,9 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
     if (r->valid != 0)
         tail.next_seq = mpq_max64(tail.next_seq, head->next_seq);
     if (meta->epoch != 0)
-        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);
-    tail.items = head->totals.settled_items + r->lost + r->unsettled;
-    tail.bytes = head->totals.settled_bytes + r->lost_bytes + r->unsettled_bytes;
+        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_high_water);
+    tail.items = head->totals.resolved_items + r->lost + r->unresolved;
+    tail.bytes = head->totals.resolved_bytes + r->lost_bytes + r->unresolved_bytes;
     return tail;
 }
 
@@ -140,13 +141,13 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
                                            .window_position = r->window_position,
                                            .held_items = r->held_items,
                                            .first_held = r->first_held,
-                                           .settled_marks = r->settled_marks,
+                                           .committed_mark_number = r->committed_mark_number,
                                            .totals = head->totals};
     mpq_tail_write(r->queue, tail);
     mpq_consumer_record_write(control, &record);
     mpq_store(control->sealed, meta->sealed);
-    mpq_store(control->seq_mark, meta->seq_mark);
-    mpq_store(control->generation_mark, meta->generation_mark);
+    mpq_store(control->seq_high_water, meta->seq_high_water);
+    mpq_store(control->generation_high_water, meta->generation_high_water);
     mpq_store(control->oldest_generation, oldest);
     mpq_count_detached(r->queue, &r->held, oldest);
     mpq_store(control->delayed_end, r->delayed_end);
@@ -212,12 +213,12 @@ static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq
     mpq_segments_evict_all(queue);
 }
 
-/* Adds the fully settled segments below `oldest` to r->held, so that a rebuild does not delete
+/* Adds the fully resolved segments below `oldest` to r->held, so that a rebuild does not delete
  * segments that the `retain` option should keep. They become detached segments, which the consumer
  * frees when their retention period has ended. If max_segments is too low for all of them, the
  * newest are kept. RETAIN_MARGIN segments are left for producers. */
-static mpq_status retain_settled(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                                 uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
+static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_generations *found,
+                                  uint64_t oldest, uint32_t max_segments, struct mpq_error *error)
 {
     uint64_t used = RETAIN_MARGIN + r->held.count + (r->last != 0 ? r->last + 1 - oldest : 0);
     uint32_t first = found->count;
@@ -285,7 +286,7 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
 }
 
 /* Fails unless the disk has room to recreate the control file, the cursor file or both, whichever
- * is lost. The space of the segments without unsettled items counts as free, because they will be
+ * is lost. The space of the segments without unresolved items counts as free, because they will be
  * deleted. Without this check, an open that is certain to fail would still start a new epoch. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
@@ -359,11 +360,12 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     meta->inode = queue->meta_inode;
     meta->device = queue->meta_device;
     meta->directory_inode = mpq_directory_inode(queue);
-    meta->seq_mark = mpq_max64(meta->seq_mark, tail.next_seq + MPQ_SEQ_BLOCK);
-    meta->generation_mark = mpq_max64(meta->generation_mark, MPQ_POSITION_GEN(tail.position) + 1);
+    meta->seq_high_water = mpq_max64(meta->seq_high_water, tail.next_seq + MPQ_SEQ_BLOCK);
+    meta->generation_high_water =
+        mpq_max64(meta->generation_high_water, MPQ_POSITION_GEN(tail.position) + 1);
     meta->poison_errno = meta->poison_stage = 0;
-    /* Write meta first. Its seq_mark reserves the sequence numbers of the new epoch, so that they
-     * are not issued again after another crash. */
+    /* Write meta first. Its seq_high_water reserves the sequence numbers of the new epoch, so that
+     * they are not issued again after another crash. */
     status = mpq_meta_write(queue, meta, error);
     if (status == MPQ_OK) {
         mpq_load_identity(queue, meta);
@@ -392,7 +394,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))
         oldest = mpq_max64(window_generation, 1);
     if (meta->options.retain_ns != 0 && !needs_space && !r->upgraded)
-        status = retain_settled(r, found, oldest, meta->options.max_segments, error);
+        status = retain_resolved(r, found, oldest, meta->options.max_segments, error);
     if (status != MPQ_OK || (status = detach_held(r, oldest, error)) != MPQ_OK)
         return status;
     fill_control(r, meta, &tail, oldest);

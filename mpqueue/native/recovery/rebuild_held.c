@@ -1,11 +1,11 @@
 /* rebuild_held.c - Count the held items below the window start during a rebuild.
  *
- * A held item is one that the window start has passed although it is not settled. The cursor slot
+ * A held item is one that the window start has passed although it is not resolved. The cursor slot
  * records how many items are held, and a mark in each item's frame identifies them (see
  * ack/held.c).
  *
  * I1. A segment that may contain a held item is not removed.
- * I2. Held items that cannot be found still count as unsettled, so that the consumer reports the
+ * I2. Held items that cannot be found still count as unresolved, so that the consumer reports the
  *     loss. During a repair, this step counts them as lost instead.
  * I3. Without a valid cursor slot, the marks alone decide which items are held. */
 #include "base/error.h"
@@ -24,7 +24,7 @@ static void quarantine(struct mpq_rebuild_state *r, struct mpq_segment *segment,
         mpq_quarantine(r->queue, segment, from, to);
 }
 
-/* Quarantines a held item with a corrupt body and marks its frame as settled. The item then counts
+/* Quarantines a held item with a corrupt body and marks its frame as resolved. The item then counts
  * as missing. A dry run only updates the counts. */
 static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                           const struct mpq_frame_iter *iter, struct mpq_error *error)
@@ -34,7 +34,7 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
     r->lost_bytes += iter->frame.extent;
     if (r->options->dry_run)
         return MPQ_OK;
-    mpq_store(*mpq_frame_state((void *)(segment->base + iter->offset)), mpq_mark_settled(0));
+    mpq_store(*mpq_frame_state((void *)(segment->base + iter->offset)), mpq_mark_resolved(0));
     return io->msync(io, segment->base, iter->next) == 0
                ? MPQ_OK
                : mpq_fail_errno(error, "%s: cannot flush segment %llu", r->queue->path,
@@ -44,22 +44,23 @@ static mpq_status discard(struct mpq_rebuild_state *r, struct mpq_segment *segme
 static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                struct mpq_error *error)
 {
-    const uint64_t settled_marks =
-        r->valid != 0 || r->bounds.window_start != 0 ? r->settled_marks : UINT64_MAX;
+    const uint64_t committed_mark_number =
+        r->valid != 0 || r->bounds.window_start != 0 ? r->committed_mark_number : UINT64_MAX;
     struct mpq_frame_iter iter = mpq_frames_below(segment, r->window_position);
     bool needed = false;
     mpq_status status = MPQ_OK;
     while (status == MPQ_OK && mpq_frame_next(r->queue, &iter)) {
         const struct mpq_frame *header = &iter.frame.header;
-        if (settled_marks == UINT64_MAX) {
-            r->settled_marks = mpq_max64(r->settled_marks, mpq_mark_decode(header->state).number);
+        if (committed_mark_number == UINT64_MAX) {
+            r->committed_mark_number =
+                mpq_max64(r->committed_mark_number, mpq_mark_decode(header->state).number);
             r->next = r->window_start = mpq_max64(r->window_start, header->seq + 1);
         }
         /* After a failed flush, pages with unwritten marks can appear clean. Make them dirty again,
          * so that the next consumer's sync writes them. */
         if (r->options->poisoned && !r->options->dry_run && mpq_mark_code(header->state) != 0)
             mpq_redirty(segment, iter.offset, iter.next);
-        if (!mpq_mark_is_held(header->state, settled_marks))
+        if (!mpq_mark_is_held(header->state, committed_mark_number))
             continue;
         if (r->options->repair && !mpq_body_is_valid(r->queue, segment, iter.offset, header)) {
             status = discard(r, segment, &iter, error);
@@ -68,7 +69,7 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
         needed = true;
         if (r->held_items++ == 0)
             r->first_held = header->seq;
-        r->unsettled_bytes += iter.frame.extent;
+        r->unresolved_bytes += iter.frame.extent;
         r->delayed_end = MPQ_POSITION(segment->generation, iter.next);
     }
     if (needed && r->options->poisoned && !r->options->dry_run)
@@ -118,6 +119,6 @@ mpq_status mpq_rebuild_held(struct mpq_rebuild_state *r, const struct mpq_genera
     } else {
         r->held_items += missing;
     }
-    r->unsettled += r->held_items;
+    r->unresolved += r->held_items;
     return status;
 }

@@ -119,18 +119,18 @@ static void drop_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment)
     r->batch_seq = 0;
 }
 
-static bool settled_before(const struct mpq_rebuild_state *r, uint64_t seq)
+static bool resolved_before(const struct mpq_rebuild_state *r, uint64_t seq)
 {
     return seq < r->window_start || mpq_is_acked(r->queue, seq);
 }
 
 static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info *info, bool item)
 {
-    if (settled_before(r, info->header.seq))
+    if (resolved_before(r, info->header.seq))
         return;
-    r->unsettled++;
+    r->unresolved++;
     r->accounted++;
-    r->unsettled_bytes += info->extent;
+    r->unresolved_bytes += info->extent;
     if (item)
         r->report->items++;
     else
@@ -138,8 +138,8 @@ static void count_frame(struct mpq_rebuild_state *r, const struct mpq_frame_info
 }
 
 /* Tracks the atomic batch that a frame above the durable watermark belongs to, and turns the whole
- * batch into gaps if part of it is missing. A batch with a settled item is always kept, because the
- * consumer could have received that item only after the whole batch was published. */
+ * batch into gaps if part of it is missing. A batch with a resolved item is always kept, because
+ * the consumer could have received that item only after the whole batch was published. */
 static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment, uint64_t offset,
                         const struct mpq_frame_info *info, bool item)
 {
@@ -149,7 +149,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     const bool first = (flags & MPQ_FLAG_BATCH_FIRST) != 0;
     const bool follows = part && !first && seq == r->batch_seq;
     const bool was_complete =
-        part && !first && ((follows && r->batch_complete) || settled_before(r, seq - 1));
+        part && !first && ((follows && r->batch_complete) || resolved_before(r, seq - 1));
     const bool continues = follows && (item || was_complete);
     if (!continues) {
         drop_batch(r, segment);
@@ -158,7 +158,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     r->batch_seq = 0;
     if (!part || !(item || was_complete))
         return;
-    if (settled_before(r, seq)) {
+    if (resolved_before(r, seq)) {
         r->batch_complete = true;
         r->batch_count = 0;
     }
@@ -176,7 +176,7 @@ static void track_batch(struct mpq_rebuild_state *r, struct mpq_segment *segment
     }
 }
 
-/* Records the unsettled items with seqs in [r->next, upto) as missing and returns their number. If
+/* Records the unresolved items with seqs in [r->next, upto) as missing and returns their number. If
  * `guaranteed` is false, a power cut explains their absence and they count as torn. Otherwise a
  * repair counts them as lost, and a normal rebuild leaves them for the consumer to report. */
 static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint64_t upto)
@@ -184,7 +184,7 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
     uint64_t count = 0;
     const uint64_t window = r->queue->initial_options.window_items;
     for (uint64_t seq = r->next; seq < upto && seq - r->next < MPQ_SEQ_BLOCK; seq++)
-        if (!settled_before(r, seq) || seq - r->window_start >= window)
+        if (!resolved_before(r, seq) || seq - r->window_start >= window)
             count++;
     r->accounted += count;
     if (!guaranteed)
@@ -192,7 +192,7 @@ static uint64_t count_missing(struct mpq_rebuild_state *r, bool guaranteed, uint
     else if (r->options->repair)
         r->lost += count;
     else
-        r->unsettled += count;
+        r->unresolved += count;
     return count;
 }
 
@@ -232,10 +232,10 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
         } else if (guaranteed && !r->options->repair) {
             /* Leave the corrupt frame in place. The consumer records the loss when it gets
              * there. */
-        } else if (info->code == MPQ_READY && settled_before(r, seq)) {
-            /* The corrupt item is already settled, so leave it unchanged. If it became a gap, the
+        } else if (info->code == MPQ_READY && resolved_before(r, seq)) {
+            /* The corrupt item is already resolved, so leave it unchanged. If it became a gap, the
              * other items of its batch would be discarded too. */
-        } else if (!settled_before(r, seq) && guaranteed) {
+        } else if (!resolved_before(r, seq) && guaranteed) {
             quarantine(r, segment, offset, offset + info->extent);
             r->lost++;
             r->accounted++;
@@ -244,7 +244,7 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
             r->next = seq + 1;
             return;
         } else {
-            if (info->code == MPQ_READY && !settled_before(r, seq)) {
+            if (info->code == MPQ_READY && !resolved_before(r, seq)) {
                 r->torn++;
                 note_torn(r, segment, offset, offset + info->extent);
             }
@@ -286,7 +286,7 @@ static uint64_t read_ahead(const struct mpq_segment *segment, uint64_t offset)
     return to;
 }
 
-/* The fast path of the scan. Counts consecutive published, unsettled frames below the durable
+/* The fast path of the scan. Counts consecutive published, unresolved frames below the durable
  * watermark, which make up most of a backlog. Stops at any other frame or at `end`, and returns the
  * offset after the last counted frame. */
 static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment *segment,
@@ -294,7 +294,7 @@ static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment 
 {
     struct mpq_frame header;
     uint64_t offset = from, seq = r->next;
-    for (; is_trusted(r, segment->generation, offset) && !settled_before(r, seq) &&
+    for (; is_trusted(r, segment->generation, offset) && !resolved_before(r, seq) &&
            mpq_frame_read_fast(r->queue, segment, offset, end, seq, &header);
          seq++) {
         mpq_prefetch_frame(segment->base + offset + MPQ_PAGE);
@@ -302,10 +302,10 @@ static uint64_t scan_fast(struct mpq_rebuild_state *r, const struct mpq_segment 
     }
     if (offset == from)
         return from;
-    r->unsettled += seq - r->next;
+    r->unresolved += seq - r->next;
     r->accounted += seq - r->next;
     r->report->items += seq - r->next;
-    r->unsettled_bytes += offset - from;
+    r->unresolved_bytes += offset - from;
     r->next = seq;
     r->last = segment->generation;
     r->end = offset;
@@ -450,7 +450,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->window_position = head->window_position;
         r->durable = head->durable_position;
         r->held_items = head->held_items;
-        r->settled_marks = head->settled_marks;
+        r->committed_mark_number = head->committed_mark_number;
     } else {
         const uint64_t after = first != 0 ? found->list[first - 1] + 1 : 0;
         r->window_start = 1;
@@ -460,7 +460,7 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
         r->window_start = r->bounds.window_start;
         r->window_position = r->bounds.window_position;
         r->held_items = r->bounds.held_items;
-        r->settled_marks = r->bounds.settled_marks;
+        r->committed_mark_number = r->bounds.committed_mark_number;
     }
     /* The segments also record the durable watermark, and may have a newer value than the
      * cursor. */
@@ -490,8 +490,8 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
     const uint64_t known = MPQ_POSITION_GEN(mpq_max64(r->durable, r->window_position));
-    return r->last == 0 && !r->any_file && meta->generation_mark > MPQ_GENERATION_BLOCK &&
-           known < meta->generation_mark - MPQ_GENERATION_BLOCK;
+    return r->last == 0 && !r->any_file && meta->generation_high_water > MPQ_GENERATION_BLOCK &&
+           known < meta->generation_high_water - MPQ_GENERATION_BLOCK;
 }
 
 /* Quarantines the bytes between the last readable frame and the durable watermark, in the
@@ -510,22 +510,22 @@ static void quarantine_end(struct mpq_rebuild_state *r)
 }
 
 /* Counts the items missing at the end of the log: those that the queue accepted, but that were
- * neither settled nor seen by the scan (see loss_bounds.c). If all segment files are gone and the
+ * neither resolved nor seen by the scan (see loss_bounds.c). If all segment files are gone and the
  * number of items in them is unknown, counts one item. */
 static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta_slot *meta)
 {
-    uint64_t accepted = r->bounds.accepted, settled = r->bounds.settled;
+    uint64_t accepted = r->bounds.accepted, resolved = r->bounds.resolved;
     for (int i = 0; i < r->valid; i++) {
         const struct mpq_cursor_slot *slot = (void *)r->slots[i];
         accepted = mpq_max64(accepted, slot->durable_items);
     }
     if (r->valid != 0)
-        settled = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.settled_items;
+        resolved = ((const struct mpq_cursor_slot *)(void *)r->slots[0])->totals.resolved_items;
     if (r->bounds.window_start != 0)
-        settled = mpq_max64(settled, r->bounds.settled);
+        resolved = mpq_max64(resolved, r->bounds.resolved);
     uint64_t count = 0;
-    if ((r->valid != 0 || r->bounds.settled_known) && accepted > settled + r->accounted)
-        count = accepted - settled - r->accounted;
+    if ((r->valid != 0 || r->bounds.resolved_known) && accepted > resolved + r->accounted)
+        count = accepted - resolved - r->accounted;
     if (count == 0 && all_segments_missing(r, meta))
         count = 1;
     count = mpq_min64(count, MPQ_SEQ_MAX - mpq_min64(r->next, MPQ_SEQ_MAX));
@@ -539,12 +539,12 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
         return;
     }
     r->missing_end = count;
-    r->unsettled += count;
-    /* Advance r->next past `count` unsettled seqs. No seq beyond the ack window can be settled, so
-     * the loop stops there and the remainder is added in one step, however large it is. */
+    r->unresolved += count;
+    /* Advance r->next past `count` unresolved seqs. No seq beyond the ack window can be resolved,
+     * so the loop stops there and the remainder is added in one step, however large it is. */
     const uint64_t window_end = r->window_start + (uint64_t)r->queue->window_words * 32;
     for (; count != 0 && r->next < window_end; r->next++)
-        count -= !settled_before(r, r->next);
+        count -= !resolved_before(r, r->next);
     r->next += count;
 }
 
@@ -599,8 +599,8 @@ static mpq_status close_up_to(struct mpq_rebuild_state *r, const struct mpq_gene
 /* Updates the roll record of segment `to` to say that the preceding items ended at seq `next`. This
  * rebuild has counted the missing items from `next` on as lost or torn, and the update prevents the
  * consumer or a later rebuild from counting them again. */
-static void settle_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
-                          uint64_t first_seq)
+static void resolve_before(struct mpq_rebuild_state *r, struct mpq_segment *to, uint64_t next,
+                           uint64_t first_seq)
 {
     struct mpq_roll roll;
     if (!mpq_roll_read(r->queue, to, &roll)) {
@@ -623,7 +623,7 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
                                 uint32_t open, uint32_t i, uint64_t first_seq,
                                 struct mpq_error *error)
 {
-    const uint64_t next = r->next, unsettled = r->unsettled;
+    const uint64_t next = r->next, unresolved = r->unresolved;
     mpq_status status = close_up_to(r, found, open, i, first_seq, error);
     struct mpq_segment *segment = mpq_rebuild_map(r, found->list[i], &status, error);
     if (segment == NULL || status != MPQ_OK)
@@ -647,15 +647,15 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
                 (r->last == 0 ? MPQ_POSITION_GEN(r->window_position) : found->list[i - 1] + 1);
         r->next = ended;
     }
-    const bool settled = r->next > next && r->unsettled == unsettled;
-    for (uint32_t k = open + 1; settled && k < i && status == MPQ_OK; k++) {
+    const bool resolved = r->next > next && r->unresolved == unresolved;
+    for (uint32_t k = open + 1; resolved && k < i && status == MPQ_OK; k++) {
         struct mpq_segment *between = mpq_rebuild_map(r, found->list[k], &status, error);
         if (between != NULL)
-            settle_before(r, between, next, first_seq);
+            resolve_before(r, between, next, first_seq);
         mpq_segment_release(between);
     }
-    if (settled)
-        settle_before(r, segment, next, first_seq);
+    if (resolved)
+        resolve_before(r, segment, next, first_seq);
     mpq_segment_release(segment);
     return status;
 }

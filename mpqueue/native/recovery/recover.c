@@ -340,8 +340,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     mpq_store(control->semaphore_device, 0);
     mpq_store(control->semaphore_inode, 0);
     mpq_store(control->sealed, meta->sealed);
-    mpq_store(control->seq_mark, meta->seq_mark);
-    mpq_store(control->generation_mark, meta->generation_mark);
+    mpq_store(control->seq_high_water, meta->seq_high_water);
+    mpq_store(control->generation_high_water, meta->generation_high_water);
     /* Copy any flush error from meta to the control file. If meta has none, keep the control file's
      * error, because the attempt to record it in meta may have failed. */
     if (meta->poison_errno != 0) {

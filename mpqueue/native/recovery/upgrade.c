@@ -9,7 +9,7 @@
  * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
  * I2. The marks are durable before the cursor and the control file are overwritten, and a repeated
  *     upgrade keeps them.
- * I3. A settled item gets no mark, because the mark would make it a held item. */
+ * I3. A resolved item gets no mark, because the mark would make it a held item. */
 #include <string.h>
 
 #include "base/error.h"
@@ -50,7 +50,7 @@ static const struct mpq_consumer_record *current_record(const struct mpq_rebuild
         strncmp(old->boot_id, boot_id, sizeof old->boot_id) == 0 && bytes >= new->total_bytes &&
         mpq_consumer_record_is_valid(old) && mpq_load(record->window_start) >= slot->window_start &&
         mpq_load(record->window_start) <= MPQ_SEQ_MAX &&
-        mpq_load(record->totals[0]) >= slot->totals.settled_items;
+        mpq_load(record->totals[0]) >= slot->totals.resolved_items;
     return current ? record : NULL;
 }
 
@@ -145,7 +145,7 @@ mpq_status mpq_rebuild_load_format_1(struct mpq_rebuild_state *r, const char *bo
     return status;
 }
 
-/* Writes a mark with the attempt count into each unsettled item of the segment that has been
+/* Writes a mark with the attempt count into each unresolved item of the segment that has been
  * delivered. Returns false on reaching an item beyond the ack window. */
 static bool mark_segment(struct mpq_rebuild_state *r, struct mpq_segment *segment)
 {

@@ -105,14 +105,14 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
             return;
         copies->seqs[copies->count] = entry->seq;
         copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
-        copies->deadlines[copies->count] = mpq_heap_key(&consumer->delays, entry);
+        copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
         mpq_count_moving(consumer, 1);
     }
 }
 
-/* Builds an in-memory copy of item `seq`. If its frame is corrupt, settles the item as lost, saves
+/* Builds an in-memory copy of item `seq`. If its frame is corrupt, resolves the item as lost, saves
  * the error for the next reserve and returns MPQ_CORRUPT. */
 static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64_t due,
                              uint32_t limit, struct mpq_item_copy **copy)

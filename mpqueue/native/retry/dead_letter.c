@@ -4,9 +4,9 @@
  *     original and the dead letter, with the same item id.
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
- * I3. If an automatic move fails, the item stays unsettled and the move is retried. Later items are
- *     still delivered. In the meantime, the item counts as delayed. An ordered consumer receives
- *     the item again instead.
+ * I3. If an automatic move fails, the item stays unresolved and the move is retried. Later items
+ *     are still delivered. In the meantime, the item counts as delayed. An ordered consumer
+ *     receives the item again instead.
  * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint() and
  *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
@@ -96,7 +96,7 @@ uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end)
         const uint64_t seq = dead->pending[i];
         if (seq >= end)
             continue;
-        mpq_settle(consumer, seq, mpq_entry_of(consumer, seq)->extent, MPQ_SETTLE_SKIP);
+        mpq_resolve(consumer, seq, mpq_entry_of(consumer, seq)->extent, MPQ_RESOLVE_SKIP);
         dead->pending[i] = dead->pending[--dead->count];
         discarded++;
     }
@@ -201,14 +201,15 @@ void mpq_dead_letter_free(struct mpq_consumer *consumer)
 
 /* ---- moving one item, with dead->mutex held */
 
-static mpq_status settle_moved(struct mpq_consumer *consumer, uint64_t seq, struct mpq_error *error)
+static mpq_status resolve_moved(struct mpq_consumer *consumer, uint64_t seq,
+                                struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     entry->token = 0; /* A later ack of this delivery must fail as stale. */
-    mpq_settle(consumer, seq, entry->extent, MPQ_SETTLE_ACK);
+    mpq_resolve(consumer, seq, entry->extent, MPQ_RESOLVE_ACK);
     mpq_counter_add(consumer->queue->control->dead_items, 1);
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
@@ -248,7 +249,7 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
         status = store(consumer, copy, error);
     io->free(io, copy);
     if (status == MPQ_OK)
-        return settle_moved(consumer, seq, error);
+        return resolve_moved(consumer, seq, error);
     mpq_store(consumer->queue->control->refused_dead_seq, seq);
     /* Close the dead-letter queue so that the next move reopens it, which may clear the error. */
     if (status != MPQ_FULL)

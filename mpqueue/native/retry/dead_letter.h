@@ -13,8 +13,8 @@
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
-/* Settles the items below seq `end` that are waiting to be moved as skipped, so that they get no
- * dead letter. Returns their number. The caller must call mpq_settle_commit() afterward. */
+/* Resolves the items below seq `end` that are waiting to be moved as skipped, so that they get no
+ * dead letter. Returns their number. The caller must call mpq_resolve_commit() afterward. */
 uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end);
 
 /* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too

@@ -1,4 +1,4 @@
-/* nack.c - End a delivery without settling the item, with or without a delay.
+/* nack.c - End a delivery without resolving the item, with or without a delay.
  *
  * The item stays in its frame and keeps its seq. A delay is stored in the frame's mark.
  *
@@ -55,7 +55,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     if (!mpq_heap_reserve(consumer->queue->io,
                           delay_ns != 0 ? &consumer->delays : &consumer->ready))
         return mpq_fail_memory(consumer, error);
-    const uint64_t key = mpq_ready_key(consumer, entry); /* This can raise SIGBUS. */
+    const uint64_t rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
     /* An item remains a suspect until it has had its attempt in isolation. An item becomes a
@@ -74,7 +74,7 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
         mpq_delay_begin(consumer, entry, mpq_deadline_after(consumer, delay_ns));
     } else {
         entry->state = MPQ_ENTRY_READY;
-        mpq_heap_set(&consumer->ready, entry, key);
+        mpq_heap_set(&consumer->ready, entry, rank);
     }
     mpq_entry_store(consumer, entry);
     return MPQ_OK;
@@ -98,7 +98,7 @@ static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *en
 static void finish(struct mpq_consumer *consumer)
 {
     struct mpq_control *control = consumer->queue->control;
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     mpq_cursor_writer_notify(consumer);
     mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
 }
@@ -106,8 +106,8 @@ static void finish(struct mpq_consumer *consumer)
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t key = mpq_heap_key(&consumer->ready, entry);
-    if (key < MPQ_KEY_CRASHED || key >= MPQ_KEY_RETRY || entry->attempts < SEPARATE_ATTEMPTS ||
+    const uint64_t rank = mpq_heap_rank(&consumer->ready, entry);
+    if (rank < MPQ_RANK_CRASHED || rank >= MPQ_RANK_RETRY || entry->attempts < SEPARATE_ATTEMPTS ||
         consumer->in_flight == 0 || consumer->peeking || mpq_attempts_limit(consumer) != 0 ||
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;

@@ -68,8 +68,8 @@ static uint32_t count_fitting(struct mpq_queue *to, const struct copies *copies)
     const uint64_t max_bytes = mpq_load(to->control->max_bytes);
     const struct mpq_tail_snapshot tail = mpq_tail_read(to->control);
     const struct mpq_consumer_snapshot consumer = mpq_consumer_record_read(to->control);
-    uint64_t items = tail.items - mpq_min64(tail.items, consumer.totals.settled_items);
-    uint64_t bytes = tail.bytes - mpq_min64(tail.bytes, consumer.totals.settled_bytes);
+    uint64_t items = tail.items - mpq_min64(tail.items, consumer.totals.resolved_items);
+    uint64_t bytes = tail.bytes - mpq_min64(tail.bytes, consumer.totals.resolved_bytes);
     const uint32_t fit = mpq_batch_fit(to, copies->in, copies->count);
     for (uint32_t i = 0; i < fit; i++) {
         bytes += MPQ_FRAME_EXTENT(copies->in[i].ext_length, copies->in[i].length);

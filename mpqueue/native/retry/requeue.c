@@ -7,7 +7,7 @@
  *     flush is deferred until just before that ack is written to the cursor file. A crash between
  *     the copy and the ack leaves both the original and the copy, with the same item id.
  * I2. During the move, the item is neither in flight nor ready, but mpq_drained() still treats it
- *     as unsettled. */
+ *     as unresolved. */
 #include "retry/requeue.h"
 
 #include "base/error.h"
@@ -130,9 +130,9 @@ mpq_status mpq_move_commit(struct mpq_consumer *consumer, const uint64_t *seqs, 
          * write flush the copy first, and that must happen even if this process dies right after
          * the ack. */
         mpq_counter_add(consumer->queue->control->moved_items, 1);
-        mpq_settle(consumer, seqs[i], entry->extent, MPQ_SETTLE_ACK);
+        mpq_resolve(consumer, seqs[i], entry->extent, MPQ_RESOLVE_ACK);
     }
-    mpq_settle_commit(consumer);
+    mpq_resolve_commit(consumer);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }

@@ -450,7 +450,7 @@ struct mpq_consumer_snapshot mpq_consumer_record_read(const struct mpq_control *
         .word_value = words[3],
         .held_items = words[4],
         .first_held = words[5],
-        .settled_marks = words[6],
+        .committed_mark_number = words[6],
         .totals = {words[7], words[8], words[9], words[10], words[11], words[12], words[13],
                    words[14]},
     };
@@ -461,11 +461,22 @@ void mpq_consumer_record_write(struct mpq_control *control, const struct mpq_con
 {
     uint64_t select = mpq_load(control->consumer_select);
     const struct mpq_totals *totals = &now->totals;
-    uint64_t words[CONSUMER_WORDS] = {
-        now->window_start,     now->window_position,  now->word_index,    now->word_value,
-        now->held_items,       now->first_held,       now->settled_marks, totals->settled_items,
-        totals->settled_bytes, totals->acked_items,   totals->gap_items,  totals->lost_items,
-        totals->lost_bytes,    totals->skipped_items, totals->torn_items, 0};
+    uint64_t words[CONSUMER_WORDS] = {now->window_start,
+                                      now->window_position,
+                                      now->word_index,
+                                      now->word_value,
+                                      now->held_items,
+                                      now->first_held,
+                                      now->committed_mark_number,
+                                      totals->resolved_items,
+                                      totals->resolved_bytes,
+                                      totals->acked_items,
+                                      totals->gap_items,
+                                      totals->lost_items,
+                                      totals->lost_bytes,
+                                      totals->skipped_items,
+                                      totals->torn_items,
+                                      0};
     atomic_thread_fence(memory_order_release);
     store_half(&control->consumer_record[(select + 1) & 1].window_start, words, CONSUMER_WORDS);
     /* SYNC consumer record: this store commits the ack */

@@ -10,7 +10,7 @@ struct mpq_tail_snapshot {
 
 struct mpq_consumer_snapshot {
     uint64_t window_start, window_position, word_index, word_value;
-    uint64_t held_items, first_held, settled_marks;
+    uint64_t held_items, first_held, committed_mark_number;
     struct mpq_totals totals;
 };
 

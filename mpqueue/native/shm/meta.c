@@ -32,9 +32,9 @@ static bool is_plausible(const struct mpq_meta_slot *slot)
 {
     struct mpq_error ignored;
     return !is_readable(slot) ||
-           (slot->epoch <= MPQ_INCARNATION_MAX / 2 && slot->seq_mark <= MPQ_SEQ_MAX &&
-            slot->generation_mark <= MPQ_POSITION_GEN(UINT64_MAX) / 2 &&
-            slot->keys_count <= MPQ_MAX_ENCRYPTION_KEYS &&
+           (slot->epoch <= MPQ_INCARNATION_MAX / 2 && slot->seq_high_water <= MPQ_SEQ_MAX &&
+            slot->generation_high_water <= MPQ_POSITION_GEN(UINT64_MAX) / 2 &&
+            slot->encryption_key_count <= MPQ_MAX_ENCRYPTION_KEYS &&
             slot->previous_uuid_count <= MPQ_MAX_PREVIOUS_UUIDS &&
             mpq_options_check(&slot->options, &ignored) == MPQ_OK);
 }
@@ -198,7 +198,7 @@ mpq_status mpq_meta_create(struct mpq_queue *queue, const struct mpq_options *op
     meta.version = MPQ_FORMAT_VERSION;
     meta.slot_bytes = MPQ_PAGE;
     meta.created_at = io->wall_ns(io);
-    meta.generation_mark = 1;
+    meta.generation_high_water = 1;
     meta.options = *options;
     snprintf(name, sizeof name, "making-%016llx", (unsigned long long)nonce);
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
@@ -312,9 +312,9 @@ struct bounds {
 static void raise_bounds(struct mpq_meta_slot *meta, void *arg)
 {
     struct bounds *bounds = arg;
-    bounds->seq = meta->seq_mark = mpq_max64(meta->seq_mark, bounds->seq);
-    bounds->generation = meta->generation_mark =
-        mpq_max64(meta->generation_mark, bounds->generation);
+    bounds->seq = meta->seq_high_water = mpq_max64(meta->seq_high_water, bounds->seq);
+    bounds->generation = meta->generation_high_water =
+        mpq_max64(meta->generation_high_water, bounds->generation);
 }
 
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
@@ -323,8 +323,8 @@ mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uin
     struct bounds bounds = {seq, generation};
     mpq_status status = mpq_meta_update(queue, raise_bounds, &bounds, call, error);
     if (status == MPQ_OK) {
-        mpq_atomic_max(&queue->control->seq_mark, bounds.seq);
-        mpq_atomic_max(&queue->control->generation_mark, bounds.generation);
+        mpq_atomic_max(&queue->control->seq_high_water, bounds.seq);
+        mpq_atomic_max(&queue->control->generation_high_water, bounds.generation);
     }
     return status;
 }

@@ -256,7 +256,7 @@ def test_backup_retries_if_a_newly_detached_segment_is_deleted(
         queue.put(b"held")
         item = consumer.reserve()
 
-        def hold_then_settle(*args: Any) -> Any:
+        def hold_then_resolve(*args: Any) -> Any:
             monkeypatch.undo()
             for _ in range(5):
                 queue.put(bytes(40_000))
@@ -272,26 +272,26 @@ def test_backup_retries_if_a_newly_detached_segment_is_deleted(
             assert not (spool / layout.segment_name(1)).exists()
             return control
 
-        monkeypatch.setattr(backup, "read_control", hold_then_settle)
+        monkeypatch.setattr(backup, "read_control", hold_then_resolve)
         result = mpqueue.backup(spool, tmp_path / "copy")
     assert (result.items, verify(result.path).corrupt) == (0, False)
 
 
 @pytest.mark.parametrize("step", range(3))
-@pytest.mark.parametrize("action", ["hold", "settle", "compact"])
+@pytest.mark.parametrize("action", ["hold", "resolve", "compact"])
 def test_backup_is_consistent_while_held_items_change(
     spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: str, step: int
 ) -> None:
     with mpqueue.Queue(spool, **SMALL, max_segments=12) as queue, queue.consumer() as consumer:
         in_flight: list[mpqueue.Item[bytes]] = []
         snapshots: list[set[bytes]] = []
-        unsettled: set[bytes] = set()
+        unresolved: set[bytes] = set()
 
         def hold(number: int, delay: float) -> None:
-            """Leave one item unsettled in each of `number` segments."""
+            """Leave one item unresolved in each of `number` segments."""
             for _ in range(number):
                 body = os.urandom(8)
-                unsettled.add(body)
+                unresolved.add(body)
                 queue.put(body, delay=delay)
                 in_flight.extend(consumer.reserve_many(1, timeout=0))
                 queue.put(bytes(48_900), timeout=30)
@@ -299,16 +299,16 @@ def test_backup_is_consistent_while_held_items_change(
                 consumer.checkpoint()
 
         def act() -> None:
-            if action == "settle":
-                unsettled.difference_update(bytes(item.body) for item in in_flight)
+            if action == "resolve":
+                unresolved.difference_update(bytes(item.body) for item in in_flight)
                 consumer.ack_many(in_flight)
             hold(2 if action == "hold" else 12, 3600 if action != "hold" else 0)
             assert action == "hold" or queue.stats().items_moved
-            snapshots.append(set(unsettled))
+            snapshots.append(set(unresolved))
 
         hold(2, 3600)
         hold(3, 0)
-        snapshots.append(set(unsettled))
+        snapshots.append(set(unresolved))
         before_step(monkeypatch, step, act)
         result = mpqueue.backup(spool, tmp_path / "copy")
     assert not [found for found in verify(result.path).findings if found.severity != "note"]

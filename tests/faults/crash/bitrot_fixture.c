@@ -253,7 +253,8 @@ static void ack_slow(struct store *store, struct mpq_consumer *consumer, uint32_
 }
 
 /* Segment 1 is detached and has every kind of mark. Segments 2 and 4 are freed. The only held item
- * of segment 3 is settled between two cursor writes, so the older slot still needs that segment. */
+ * of segment 3 is resolved between two cursor writes, so the older slot still needs that
+ * segment. */
 static void fill_held(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
 {
     struct mpq_error error;

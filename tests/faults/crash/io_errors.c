@@ -216,7 +216,7 @@ static const struct step held[] = {
     {"reopen", open_a},
     {"load", consume},
     {"keep", keep_one},
-    {"settle", ack_rest},
+    {"resolve", ack_rest},
     {"close consumer", close_consumer},
     {"close", close_a},
     {"reboot", reboot},

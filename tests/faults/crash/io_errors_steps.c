@@ -323,8 +323,9 @@ mpq_status add_key(struct run *run, struct mpq_error *error)
     if (status != MPQ_OK)
         return status;
     const struct mpq_encryption_key *newest =
-        info.keys_count != 0 ? &info.keys[info.keys_count - 1] : NULL;
-    const struct mpq_encryption_key key = {.id = info.keys_count + 1};
+        info.encryption_key_count != 0 ? &info.encryption_keys[info.encryption_key_count - 1]
+                                       : NULL;
+    const struct mpq_encryption_key key = {.id = info.encryption_key_count + 1};
     return mpq_encryption_key_add(run->a, newest, &key, info.dedup_mask, &no_timeout, error);
 }
 

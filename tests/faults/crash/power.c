@@ -382,7 +382,7 @@ static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *qu
             fail(run, state, "a key was accepted twice", id, seq);
         const bool gone = !seen[id] && oracle->ack[id] == NOTHING && dead_letters[id] == 0 &&
                           oracle->dead[id] == NOTHING && !oracle->dropped[id];
-        /* Under `none`, the copy at the tail may be lost although the original is settled. */
+        /* Under `none`, the copy at the tail may be lost although the original is resolved. */
         const bool copied = oracle->moves[id] != 0 && run->durability == MPQ_DURABILITY_NONE;
         if (gone && !accepted && !copied)
             fail(run, state, "the key of an item that did not survive was treated as a duplicate",
@@ -429,7 +429,7 @@ static void check_delivery(const struct run *run, const struct shadow *after, in
         fail(run, state, "a durable ack was undone", id, item->seq);
     if (oracle->duplicated[id])
         return;
-    if (oracle->ack[id] == DURABLE || oracle->dead[id] == SETTLED)
+    if (oracle->ack[id] == DURABLE || oracle->dead[id] == RESOLVED)
         fail(run, state, "a durable move was undone", id, item->seq);
     if (oracle->delay[id] >= DURABLE && oracle->due[id] > after->clock_ns)
         fail(run, state, "a durable delay was undone", id, item->seq);

@@ -13,7 +13,7 @@ enum promise {
     NOTHING,
     ATTEMPTED,
     DURABLE,
-    SETTLED, /* Both the dead letter and the ack of its original are durable. */
+    RESOLVED, /* Both the dead letter and the ack of its original are durable. */
     IN_FRAME /* The delay is part of the item, so no change to its mark can undo it. */
 };
 
@@ -28,7 +28,7 @@ struct oracle {
     /* A kill may have interrupted its third or a later attempt, so the queue may delay the item. */
     bool separable[ITEMS_MAX];
     uint32_t moves[ITEMS_MAX]; /* number of copies to the tail */
-    /* A kill interrupted a move, so the item may exist twice, and an ack settles only one copy. */
+    /* A kill interrupted a move, so the item may exist twice, and an ack resolves only one copy. */
     bool duplicated[ITEMS_MAX];
     uint64_t acked_seq[ITEMS_MAX]; /* the copy that `ack` refers to */
     uint64_t due[ITEMS_MAX]; /* the end of the item's delay on shadow.clock_ns, or 0 */

@@ -72,7 +72,7 @@ static void acks_durable(struct oracle *oracle)
         if (oracle->delay[i] == ATTEMPTED)
             oracle->delay[i] = DURABLE;
         if (oracle->dead[i] == DURABLE)
-            oracle->dead[i] = SETTLED;
+            oracle->dead[i] = RESOLVED;
     }
 }
 
@@ -301,7 +301,8 @@ void consumer_consume(struct run *run)
         must(run, status, &error);
     for (uint32_t i = 0; i < count; i++)
         batch[i] = receive(run, &items[i]);
-    /* A consumer that is about to die settles its marked items, and leaves their marks unsynced. */
+    /* A consumer that is about to die resolves its marked items, and leaves their marks
+     * unsynced. */
     for (uint32_t i = run->slow_count; i-- > 0;)
         if (one_in(run, run->world->kill_at != 0 && is_marked(run, &run->slow[i]) ? 1 : 30)) {
             batch[count++] = run->slow[i];

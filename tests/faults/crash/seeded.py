@@ -224,7 +224,7 @@ BUGS = (
         "the window start passes a range of lost items before all are counted",
         "ack/corruption.c",
         "mpq_window_append(consumer, &unreadable, MPQ_ENTRY_LOST);",
-        "mpq_window_append(consumer, &unreadable, MPQ_ENTRY_SETTLED);\n"
+        "mpq_window_append(consumer, &unreadable, MPQ_ENTRY_RESOLVED);\n"
         "consumer->record.window_start = next_seq - 1;\n"
         "consumer->record.window_position = to;",
         copies("lose", every=1),
@@ -282,7 +282,7 @@ BUGS = (
         "recovery derives the next sequence number only from surviving frames",
         "recovery/rebuild_commit.c",
         "    if (meta->epoch != 0)\n"
-        "        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_mark);",
+        "        tail.next_seq = mpq_max64(tail.next_seq, meta->seq_high_water);",
         "    tail.next_seq = mpq_max64(r->next, 1);",
         POWER,
     ),
@@ -343,7 +343,7 @@ BUGS = (
         copies("key"),
     ),
     Bug(
-        "settling a gap does not invalidate its key",
+        "resolving a gap does not invalidate its key",
         "consumer/scan.c",
         "mpq_dedup_invalidate(consumer->queue, seq);",
         "",
@@ -445,30 +445,30 @@ BUGS = (
         POWER,
     ),
     Bug(
-        "a settled mark takes effect before its number is committed",
+        "a resolved mark takes effect before its number is committed",
         "log/mark.c",
-        "mpq_mark_decode(state).number > settled_marks",
+        "mpq_mark_decode(state).number > committed_mark_number",
         "false",
         copies("ack-held"),
     ),
     Bug(
-        "an uncommitted settled mark is not undone",
+        "an uncommitted resolved mark is not undone",
         "ack/held_load.c",
         "if (mark.number != 0)",
         "if (0)",
         POWER,
     ),
     Bug(
-        "a settled mark within the ack window is not undone",
+        "a resolved mark within the ack window is not undone",
         "consumer/scan.c",
-        "else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_SETTLED)",
+        "else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_RESOLVED)",
         "else if (0)",
         POWER,
     ),
     Bug(
-        "the mark of an acked item within the ack window is not settled",
+        "the mark of an acked item within the ack window is not resolved",
         "consumer/scan.c",
-        "        mpq_held_write_settled(consumer, position);",
+        "        mpq_held_write_resolved(consumer, position);",
         "        ;",
         POWER,
     ),
@@ -490,7 +490,7 @@ BUGS = (
         "a new consumer does not report missing held items",
         "ack/held_load.c",
         "report_missing(consumer, expected - record->held_items);",
-        "record->totals.settled_items += expected - record->held_items;",
+        "record->totals.resolved_items += expected - record->held_items;",
         HELD_BITS,
     ),
     Bug(

@@ -11,7 +11,7 @@
  * - Every completed put is delivered once, in order and unaltered, unless it was acked.
  * - A completed ack is never undone. An interrupted put or batch is atomic.
  * - Repeating puts with deduplication keys adds no duplicates.
- * - Held items are delivered too, and no detached segment remains once they are settled.
+ * - Held items are delivered too, and no detached segment remains once they are resolved.
  * - An item copied to the tail appears once, or possibly twice if the copy was interrupted.
  * - The depth equals deliveries plus dead letters, gaps and lost items, and ends at 0.
  * - Only deliberately corrupted items are counted as lost.

@@ -34,7 +34,7 @@ struct run {
     const struct scenario *scenario;
     struct shared *shared;
     char path[200];
-    uint32_t base, next; /* Item IDs below `base` are settled, and `next` is the next unused ID. */
+    uint32_t base, next; /* Item IDs below `base` are resolved, and `next` is the next unused ID. */
     uint32_t mine; /* first of the ids that a child may use */
     uint64_t serial;
     /* deliberately corrupted items, each of which must be counted as lost once */

@@ -176,7 +176,7 @@ static bool has_held(const struct mpq_consumer *consumer)
     return consumer->record.held_items != 0;
 }
 
-/* Consumes until the window start passes the items in flight, then settles one of them. */
+/* Consumes until the window start passes the items in flight, then resolves one of them. */
 void op_hold(void *argument)
 {
     struct run *run = argument;

@@ -55,7 +55,7 @@ def apply_remedy(path: Path, problem: str) -> None:
 
 
 @pytest.mark.parametrize("free", [40 << 10, 600 << 10])
-def test_an_empty_queue_leaves_its_settled_last_segment(path: Path, free: int) -> None:
+def test_an_empty_queue_leaves_its_resolved_last_segment(path: Path, free: int) -> None:
     with mpqueue.Queue(path, segment_size=1 << 20, max_segments=8) as q, q.consumer() as c:
         limit(path, size=(1 << 20) + free)
         for _ in range(300):

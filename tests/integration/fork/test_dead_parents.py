@@ -167,7 +167,7 @@ def test_unfinished_put_of_a_dead_parent_becomes_a_gap(
         stats = q.stats()
         assert (stats.claim_gaps, stats.depth, stats.blocked_on_claim) == (1, 0, 0)
         assert stats.items_enqueued == stats.items_acked + 1
-        assert (stats.bytes_enqueued, stats.backlog_bytes) == (stats.bytes_settled, 0)
+        assert (stats.bytes_enqueued, stats.backlog_bytes) == (stats.bytes_resolved, 0)
 
 
 @pytest.mark.crash

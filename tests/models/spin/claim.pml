@@ -9,7 +9,7 @@
  * Write the inactive half and selector    shm/control.c: mpq_tail_write
  * Write bodies, publish last to first     producer/claim.c: mpq_claim_publish
  * Read the tail without the lock          shm/control.c: mpq_tail_read
- * Scan and settle frames                  consumer/scan.c
+ * Scan and resolve frames                 consumer/scan.c
  * Turn an abandoned claim into a gap      log/frame.c: mpq_claim_to_gap
  *
  * One producer puts a batch of two items and another puts a single item. Either may restart after
@@ -60,7 +60,7 @@ bool alive[INCARNATIONS + 1];
 byte selector = 0;
 byte position[2], seq[2], check[2];
 byte state[FRAMES], role[FRAMES], header[FRAMES], body[FRAMES];
-byte window_start = 0; /* All earlier frames are settled. held.pml adds held items. */
+byte window_start = 0; /* All earlier frames are resolved. held.pml adds held items. */
 byte returned = 0, delivered = 0; /* one bit per frame */
 bool consumed = false;
 

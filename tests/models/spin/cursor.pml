@@ -1,4 +1,4 @@
-/* Model of settling items, persisting the cursor and reclaiming segments.
+/* Model of resolving items, persisting the cursor and reclaiming segments.
  *
  * The consumer record has two halves, and flipping the selector commits the inactive one. The ack
  * window is a circular bitmap. Each word has a tag that identifies the sequence numbers it covers.
@@ -7,7 +7,7 @@
  *
  * Step                                    Implementation in mpqueue/native
  * Skip acked items and deliver others     consumer/scan.c
- * Compute the window word and start       ack/ack.c: mpq_settle, ack/window.c
+ * Compute the window word and start       ack/ack.c: mpq_resolve, ack/window.c
  * Write the inactive half and selector    shm/control.c: mpq_consumer_record_write
  * Store the word and its complement       ack/ack.c: write_record
  * Repeat that store in a new consumer     consumer/consumer.c
@@ -16,15 +16,15 @@
  * Recover from the newest valid slot      recovery/rebuild.c: mpq_rebuild
  *
  * The queue starts with items 0..SEQS-1. The window has WORDS words of PER bits, so it wraps around
- * with the default SEQS. The cursor writer thread runs only between settles, because it takes its
+ * with the default SEQS. The cursor writer thread runs only between resolves, because it takes its
  * snapshot under the same mutex. POWER adds one power cut, which may tear any unsynced slot.
  *
  * Verified properties:
- * - An unsettled item is never treated as settled, even after the window wraps around.
- * - A settled item is not redelivered after a kill.
- * - A settled item is not redelivered after a power cut if a later cursor write completed.
- * - The final count of settled items is exact unless the power failed.
- * - A settle never lowers the window start.
+ * - An unresolved item is never treated as resolved, even after the window wraps around.
+ * - A resolved item is not redelivered after a kill.
+ * - A resolved item is not redelivered after a power cut if a later cursor write completed.
+ * - The final count of resolved items is exact unless the power failed.
+ * - Resolving an item never lowers the window start.
  * - Items that recovery may need are not reclaimed.
  * - There is no deadlock.
  *
@@ -71,9 +71,9 @@ bool slot_intact[2] = true, slot_synced[2] = true;
 byte reclaimed = 0;
 bool power_failed = false, ended = false;
 /* Bookkeeping for the assertions, with one bit per sequence number. */
-byte settled = 0, covered = 0, writing = 0;
+byte resolved = 0, covered = 0, writing = 0;
 
-inline settle(q) {
+inline resolve(q) {
   atomic {
     value = word[AT(q)];
     if
@@ -100,7 +100,7 @@ inline settle(q) {
 #endif
   atomic {
     assert(starts[half] >= starts[1 - half]);
-    selector = 1 - selector; settled = settled | BIT(q)
+    selector = 1 - selector; resolved = resolved | BIT(q)
   };
 #ifndef BREAK_WORD_FIRST
   word[AT(q)] = value;
@@ -132,9 +132,9 @@ active proctype Consumer() KILLABLE {
 #endif
        };
        do
-       :: atomic { at < SEQS && INSIDE(at) && ACKED(at) -> assert(settled & BIT(at)); at++ }
+       :: atomic { at < SEQS && INSIDE(at) && ACKED(at) -> assert(resolved & BIT(at)); at++ }
        :: atomic { at < SEQS && INSIDE(at) && !ACKED(at) ->
-            assert(!(settled & BIT(at))); in_flight = in_flight | BIT(at); at++ }
+            assert(!(resolved & BIT(at))); in_flight = in_flight | BIT(at); at++ }
        :: atomic { in_flight != 0 ->
             i = 0;
             do
@@ -142,7 +142,7 @@ active proctype Consumer() KILLABLE {
             :: (in_flight >> (i + 1)) != 0 -> i++
             od
           };
-          settle(i);
+          resolve(i);
           i = 0
        :: atomic { in_flight == 0 && starts[selector & 1] < at -> /* Advance past acked items. */
             half = 1 - (selector & 1);
@@ -150,8 +150,8 @@ active proctype Consumer() KILLABLE {
             places[half] = places[1 - half]; values[half] = values[1 - half] };
           atomic { selector = 1 - selector; half = 0 }
 #ifdef POWER
-       :: atomic { stage == 0 && !power_failed && (settled & ~covered) != 0 -> /* the snapshot */
-            writing = settled;
+       :: atomic { stage == 0 && !power_failed && (resolved & ~covered) != 0 -> /* the snapshot */
+            writing = resolved;
 #ifdef BREAK_ONE_SLOT
             next = 0;
 #endif
@@ -183,7 +183,7 @@ active proctype Consumer() KILLABLE {
      fi
   od;
   atomic {
-    assert(settled == (1 << SEQS) - 1);
+    assert(resolved == (1 << SEQS) - 1);
     EXIT
   }
 }
@@ -208,18 +208,18 @@ active proctype Power() provided (kill_target == NO_TARGET) {
        word[0] = slot_word0[i]; complement[0] = word[0];
        word[1] = slot_word1[i]; complement[1] = word[1];
        selector = 0; starts[0] = slot_start[i]; places[0] = 0; values[0] = word[0]; counts[0] = 0;
-       settled = (1 << slot_start[i]) - 1;
+       resolved = (1 << slot_start[i]) - 1;
        i = 0;
        do
        :: i < SEQS ->
           if
-          :: ACKED(i) && i >= starts[0] -> settled = settled | BIT(i)
+          :: ACKED(i) && i >= starts[0] -> resolved = resolved | BIT(i)
           :: else
           fi;
           i++
        :: else -> break
        od;
-       assert((covered & ~settled) == 0);
+       assert((covered & ~resolved) == 0);
        i = 0; kill_target = 1 }
   :: true
   fi

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 import mpqueue
-from model import IN_FLIGHT, READY, SETTLED, Model
+from model import IN_FLIGHT, READY, RESOLVED, Model
 
 SEGMENT = 1 << 16
 
@@ -48,7 +48,7 @@ class Machine(RuleBasedStateMachine):
         self.counts_uncertain = (
             False  # a consumer was killed, so counts may be newer than the cursor file
         )
-        self.dirty = False  # this consumer settled something since its last cursor write
+        self.dirty = False  # this consumer resolved something since its last cursor write
         self.streams = 0
         self.numbers = 0
 
@@ -108,9 +108,9 @@ class Machine(RuleBasedStateMachine):
     def pick(self, data: st.DataObject) -> mpqueue.Item:
         return self.in_flight[data.draw(st.sampled_from(sorted(self.in_flight)))]
 
-    def settled(self, seqs: list[int]) -> None:
+    def resolved(self, seqs: list[int]) -> None:
         for seq in seqs:
-            self.model.settle(seq)
+            self.model.resolve(seq)
             del self.in_flight[seq]
         self.dirty = self.dirty or bool(seqs)
         if self.durability == "sync":
@@ -150,7 +150,7 @@ class Machine(RuleBasedStateMachine):
     def close(self) -> None:
         self.q.close()
         self.forget_consumer()
-        assert self.q.stats().depth == len(self.model.unsettled())
+        assert self.q.stats().depth == len(self.model.unresolved())
         self.queue = None
 
     def forget_consumer(self) -> None:
@@ -298,12 +298,12 @@ class Machine(RuleBasedStateMachine):
                 if item is not None:
                     self.received(item)
                     if how == "take":
-                        self.settled([item.seq])
+                        self.resolved([item.seq])
             elif how == "skip":
                 seq = self.c.skip()
                 assert seq == (due[0] if due else None)
                 if seq is not None:
-                    self.model.settle(seq, "skipped")
+                    self.model.resolve(seq, "skipped")
                     self.dirty = True
             elif how == "peek":
                 item = self.c.peek()
@@ -345,7 +345,7 @@ class Machine(RuleBasedStateMachine):
         item.ack(durable)
         item.ack()
         assert item.settled
-        self.settled([item.seq])
+        self.resolved([item.seq])
         if durable:
             self.persisted()
 
@@ -366,7 +366,7 @@ class Machine(RuleBasedStateMachine):
                 self.c.ack_many(items + stale)
         else:
             self.c.ack_many(items)
-        self.settled(chosen)
+        self.resolved(chosen)
 
     @precondition(lambda self: self.in_flight)
     @rule(data=st.data())
@@ -377,7 +377,7 @@ class Machine(RuleBasedStateMachine):
         below = [seq for seq in self.in_flight if seq < bound]
         passed = [self.in_flight[seq] for seq in below]
         assert self.c.ack_up_to(bound) == len(below)
-        self.settled(below)
+        self.resolved(below)
         for item in passed:
             item.ack()
 
@@ -402,9 +402,10 @@ class Machine(RuleBasedStateMachine):
     @rule(data=st.data())
     def act_on_stale(self, data: st.DataObject) -> None:
         item = data.draw(st.sampled_from(self.stale))
-        if self.model.entries[item.seq].state == SETTLED:
-            # A later delivery or a skip settled the item. The ack may succeed, because the consumer
-            # no longer tracks deliveries below both the window start and an ack_up_to() bound.
+        if self.model.entries[item.seq].state == RESOLVED:
+            # A later delivery or a skip resolved the item. The ack may succeed, because the
+            # consumer no longer tracks deliveries below both the window start and an ack_up_to()
+            # bound.
             with contextlib.suppress(mpqueue.StaleItem):
                 item.ack()
         else:
@@ -426,7 +427,7 @@ class Machine(RuleBasedStateMachine):
                 self.received(item)
                 if item.seq >= first:
                     item.ack()
-                    self.settled([item.seq])
+                    self.resolved([item.seq])
 
     @precondition(lambda self: self.consumer is not None)
     @rule()
@@ -471,7 +472,7 @@ class Machine(RuleBasedStateMachine):
         segments = self.q.options.max_segments  # Keep the limit low enough to be reached.
         self.q.set_options(capacity=capacity, max_bytes=max_bytes, max_segments=segments)
         self.model.capacity, self.model.max_bytes = capacity, max_bytes
-        depth, backlog = len(self.model.unsettled()), self.model.backlog()
+        depth, backlog = len(self.model.unresolved()), self.model.backlog()
         full = (capacity is not None and depth >= capacity) or (
             max_bytes is not None and backlog + backlog // max(depth, 1) > max_bytes
         )

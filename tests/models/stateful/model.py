@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-READY, IN_FLIGHT, SETTLED, GAP = "ready", "in flight", "settled", "gap"
+READY, IN_FLIGHT, RESOLVED, GAP = "ready", "in flight", "resolved", "gap"
 FRAME = 48
 MAX_BATCH = 4096
 
@@ -25,10 +25,10 @@ class Entry:
     """One item or gap. `low` and `high` bound its attempt count, which a crash makes uncertain."""
 
     body: bytes
-    state: Literal["ready", "in flight", "settled", "gap"] = READY
+    state: Literal["ready", "in flight", "resolved", "gap"] = READY
     low: int = 0
     high: int = 0
-    how: str = ""  # how the entry was settled: "acked", "skipped" or "gaps"
+    how: str = ""  # how the entry was resolved: "acked", "skipped" or "gaps"
 
 
 @dataclass
@@ -41,7 +41,7 @@ class Model:
     sealed: bool = False
     entries: dict[int, Entry] = field(default_factory=dict)
     next_seq: int = 1
-    volatile: set[int] = field(default_factory=set)  # settled, but not yet durably
+    volatile: set[int] = field(default_factory=set)  # resolved, but not yet durably
     count: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(
             ("delivered", "redelivered", "acked", "nacked", "skipped", "gaps", "bytes"), 0
@@ -54,13 +54,13 @@ class Model:
         """Return the sorted sequence numbers of the entries in any of the given states."""
         return [seq for seq, entry in sorted(self.entries.items()) if entry.state in states]
 
-    def unsettled(self) -> list[int]:
+    def unresolved(self) -> list[int]:
         """Return the sequence numbers that count toward the queue depth."""
         return self.seqs(READY, IN_FLIGHT, GAP)
 
     def backlog(self) -> int:
-        """Return the total size in bytes of the unsettled frames."""
-        return sum(extent(len(self.entries[seq].body)) for seq in self.unsettled())
+        """Return the total size in bytes of the unresolved frames."""
+        return sum(extent(len(self.entries[seq].body)) for seq in self.unresolved())
 
     def deliverable(self) -> list[int]:
         """Return the sequence numbers that reserve() must deliver, in order.
@@ -84,7 +84,7 @@ class Model:
             return "TooLarge"
         if self.sealed:
             return "Sealed"
-        if self.capacity is not None and len(self.unsettled()) + len(sizes) > self.capacity:
+        if self.capacity is not None and len(self.unresolved()) + len(sizes) > self.capacity:
             return "capacity"
         if self.max_bytes is not None and self.backlog() + total > self.max_bytes:
             return "bytes"
@@ -125,11 +125,11 @@ class Model:
         self.count["delivered"] += 1
         self.count["redelivered"] += attempts > 1
 
-    def settle(self, seq: int, how: Literal["acked", "skipped", "gaps"] = "acked") -> None:
-        """Settle an entry. A power cut can undo this until the cursor is written."""
+    def resolve(self, seq: int, how: Literal["acked", "skipped", "gaps"] = "acked") -> None:
+        """Resolve an entry. A power cut can undo this until the cursor is written."""
         entry = self.entries[seq]
-        assert entry.state != SETTLED
-        entry.state, entry.how = SETTLED, how
+        assert entry.state != RESOLVED
+        entry.state, entry.how = RESOLVED, how
         self.volatile.add(seq)
         self.count[how] += 1
 
@@ -140,18 +140,18 @@ class Model:
             self.entries[seq].state = READY
             self.count["nacked"] += nacked
 
-    def gaps_settled(self, number: int) -> None:
-        """Settle the oldest gaps until `number` are settled in total.
+    def gaps_resolved(self, number: int) -> None:
+        """Resolve the oldest gaps until `number` are resolved in total.
 
-        No unsettled gap may precede an in-flight item.
+        No unresolved gap may precede an in-flight item.
         """
         new = self.seqs(GAP)[: number - self.count["gaps"]]
         assert number == self.count["gaps"] + len(new), f"unexpected gap count: {number}"
         for seq in new:
-            self.settle(seq, "gaps")
+            self.resolve(seq, "gaps")
         gaps, in_flight = self.seqs(GAP), self.seqs(IN_FLIGHT)
         assert not (gaps and in_flight and gaps[0] < in_flight[-1]), (
-            "a delivery skipped an unsettled gap"
+            "a delivery skipped an unresolved gap"
         )
 
     def power_cut(
@@ -159,17 +159,17 @@ class Model:
     ) -> None:
         """Check and adopt the state that recovery found after rebuilding the control file.
 
-        `pending` holds the recovered items. `gaps` and `gaps_counted` are the numbers of unsettled
-        and settled gaps. Attempt counts above 1 must survive unless a consumer was killed.
+        `pending` holds the recovered items. `gaps` and `gaps_counted` are the numbers of unresolved
+        and resolved gaps. Attempt counts above 1 must survive unless a consumer was killed.
         """
         ready = set(self.seqs(READY))
         assert ready <= pending, f"{ready - pending} are lost"
         for seq in pending - ready:
             assert seq in self.volatile, f"the durable ack of {seq} was undone"
-            self.unsettle(seq, READY)
+            self.unresolve(seq, READY)
         passed = [seq for seq in self.volatile if self.entries[seq].how == "gaps"]
         for seq in sorted(passed, reverse=True)[: self.count["gaps"] - gaps_counted]:
-            self.unsettle(seq, GAP)
+            self.unresolve(seq, GAP)
         for seq in self.seqs(GAP)[gaps:]:  # Recovery discards claims after the last item.
             self.count["bytes"] -= extent(len(self.entries.pop(seq).body))
         assert (len(self.seqs(GAP)), self.count["gaps"]) == (gaps, gaps_counted)
@@ -177,16 +177,16 @@ class Model:
             if entry.low <= 1 or counts_uncertain:
                 entry.low = 0
 
-    def unsettle(self, seq: int, state: Literal["ready", "gap"]) -> None:
-        """Undo a settlement that was lost in a power cut."""
+    def unresolve(self, seq: int, state: Literal["ready", "gap"]) -> None:
+        """Undo a `resolve()` that was lost in a power cut."""
         self.volatile.remove(seq)
         self.count[self.entries[seq].how] -= 1
         self.entries[seq].state = state
 
     def stats(self) -> dict[str, int]:
         """Return the expected value of each Stats field."""
-        depth, in_flight = len(self.unsettled()), len(self.seqs(IN_FLIGHT))
-        settled = len(self.entries) - depth
+        depth, in_flight = len(self.unresolved()), len(self.seqs(IN_FLIGHT))
+        resolved = len(self.entries) - depth
         return {
             "items_enqueued": len(self.entries),
             "bytes_enqueued": self.count["bytes"],
@@ -195,8 +195,8 @@ class Model:
             "items_acked": self.count["acked"],
             "items_nacked": self.count["nacked"],
             "items_skipped": self.count["skipped"],
-            "items_settled": settled,
-            "bytes_settled": self.count["bytes"] - self.backlog(),
+            "items_resolved": resolved,
+            "bytes_resolved": self.count["bytes"] - self.backlog(),
             "claim_gaps": self.count["gaps"],
             "depth": depth,
             "backlog_bytes": self.backlog(),

@@ -115,7 +115,7 @@ class TwoProcesses(Machine):
         self.send("ack", chosen)
         assert self.receive() == ["ok"]
         for seq in chosen:
-            self.model.settle(seq)
+            self.model.resolve(seq)
             self.peer_in_flight.remove(seq)
 
     @precondition(lambda self: self.peer is not None)
@@ -212,14 +212,14 @@ class TwoProcesses(Machine):
                 self.model.deliver(message[1], message[2].encode(), message[3])
                 self.peer_in_flight.append(message[1])
             elif message[0] == "k":
-                self.model.settle(message[1])
+                self.model.resolve(message[1])
                 self.peer_in_flight.remove(message[1])
         ended = messages[-1][0] not in ("d", "k")
         stats, count = self.q.stats(), self.model.count
         acked = stats.items_acked - count["acked"]
         assert acked in ((0, 1) if messages[-1][0] == "d" else (0,))
         if acked:
-            self.model.settle(messages[-1][1])
+            self.model.resolve(messages[-1][1])
             self.peer_in_flight.remove(messages[-1][1])
         # The peer may have died partway through counting a delivery. It updates the counters in the
         # order attempts, delivered, redelivered.
@@ -243,13 +243,13 @@ class TwoProcesses(Machine):
         if self.queue is None:
             return
         stats = self.q.stats()
-        self.model.gaps_settled(stats.claim_gaps)
+        self.model.gaps_resolved(stats.claim_gaps)
         found = {name: getattr(stats, name) for name in self.model.stats()}
         expected = self.model.stats()
         assert found == expected
         assert len(self.q) == expected["depth"]
         assert (self.q.qsize(), stats.delayed_items) == (expected["ready_items"], 0)
-        assert stats.floor <= min(self.model.unsettled(), default=self.model.next_seq)
+        assert stats.floor <= min(self.model.unresolved(), default=self.model.next_seq)
 
     def teardown(self) -> None:
         try:
@@ -273,17 +273,17 @@ class TwoProcesses(Machine):
             self.take_role()
         self.reader_agrees()
         self.c.ack_many(self.in_flight.values())
-        self.settled(list(self.in_flight))
+        self.resolved(list(self.in_flight))
         while due := self.model.deliverable():
             item = self.c.reserve(self.timeout(due))
             assert item is not None
             self.received(item)
             item.ack()
-            self.settled([item.seq])
+            self.resolved([item.seq])
         assert self.c.reserve(0) is None
-        while self.model.seqs(GAP):  # Trailing gaps are settled once they are durable.
+        while self.model.seqs(GAP):  # Trailing gaps are resolved once they are durable.
             self.c.wait(0.001)
-            self.model.gaps_settled(self.q.stats().claim_gaps)
+            self.model.gaps_resolved(self.q.stats().claim_gaps)
         self.stats_match_model()
         self.checkpoint()
         self.put_one(100, "nowait")
@@ -293,7 +293,7 @@ class TwoProcesses(Machine):
     def reader_agrees(self) -> None:
         report = mpqueue.reader.verify(self.path)
         assert not [finding for finding in report.findings if finding.severity != "note"]
-        assert report.counts.depth == len(self.model.unsettled())
+        assert report.counts.depth == len(self.model.unresolved())
         assert report.counts.backlog_bytes == self.model.backlog()
         with mpqueue.inspect(self.path) as view:
             items = {record.seq: record.body for record in view.items()}

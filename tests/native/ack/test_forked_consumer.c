@@ -26,7 +26,7 @@ int main(void)
         alarm(60);
         const uint8_t *body;
         CHECK(mpq_is_in_flight(consumer, item.seq, item.token));
-        CHECK_STATUS(mpq_check_item_settled(consumer, &error), MPQ_OK, error);
+        CHECK_STATUS(mpq_check_item_resolved(consumer, &error), MPQ_OK, error);
         struct mpq_segment *view = mpq_item_view(consumer, &item, &body);
         CHECK(view != NULL && memcmp(body, "item", 4) == 0);
         mpq_segment_release(view);

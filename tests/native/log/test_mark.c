@@ -16,16 +16,16 @@ static uint64_t random_bits(unsigned bits)
 }
 
 /* An error in the code is corrected. Any other error clears the values, and never alters them. */
-static void check_errors(uint64_t state, uint64_t settled_marks, bool held)
+static void check_errors(uint64_t state, uint64_t committed_mark_number, bool held)
 {
     const struct mpq_mark intact = mpq_mark_decode(state), cleared = {.present = true};
-    CHECK_EQ(mpq_mark_is_held(state, settled_marks), held);
+    CHECK_EQ(mpq_mark_is_held(state, committed_mark_number), held);
     for (unsigned bit = 0; bit < 64; bit++) {
         const uint64_t corrupt = state ^ 1ULL << bit;
         const struct mpq_mark mark = mpq_mark_decode(corrupt), want = bit < 8 ? intact : cleared;
         CHECK(mark.present && mark.confirmed == want.confirmed && mark.attempts == want.attempts);
         CHECK(mark.due == want.due && mark.number == want.number);
-        CHECK_EQ(mpq_mark_is_held(corrupt, settled_marks), held);
+        CHECK_EQ(mpq_mark_is_held(corrupt, committed_mark_number), held);
         CHECK_EQ(mpq_state_decode(corrupt), MPQ_READY);
     }
 }
@@ -43,9 +43,9 @@ static void marks_keep_their_values_and_their_meaning(void)
         check_errors(state, random_bits(52), true);
         check_errors(MPQ_STATE(random_bits(56), MPQ_MARK_DELAYED), random_bits(52), true);
         const uint64_t number = 1 + random_bits(51);
-        CHECK_EQ(mpq_mark_decode(mpq_mark_settled(number)).number, number);
-        check_errors(mpq_mark_settled(number), number, false);
-        CHECK(mpq_mark_is_held(mpq_mark_settled(number), number - 1));
+        CHECK_EQ(mpq_mark_decode(mpq_mark_resolved(number)).number, number);
+        check_errors(mpq_mark_resolved(number), number, false);
+        CHECK(mpq_mark_is_held(mpq_mark_resolved(number), number - 1));
     }
 }
 

@@ -39,7 +39,7 @@ static void reading_meta_does_not_create_a_queue(void)
     read_info_ok(&fixture, &info);
     CHECK(memcmp(info.uuid, mpq_uuid(queue), 16) == 0);
     CHECK(strcmp(info.codec, "json+aes") == 0);
-    CHECK_EQ(info.keys_count, 0);
+    CHECK_EQ(info.encryption_key_count, 0);
     close_queue(queue);
     fixture_remove(&fixture);
 }
@@ -59,12 +59,12 @@ static void add_based_on_a_stale_list_is_rejected(void)
     CHECK(add(one, &first, 3) == MPQ_STALE);
     CHECK(add(one, &second, 3) == MPQ_OK);
     read_info_ok(&fixture, &info);
-    CHECK_EQ(info.keys_count, 3);
+    CHECK_EQ(info.encryption_key_count, 3);
     for (uint32_t i = 0; i < 3; i++) {
         const struct mpq_encryption_key wanted = key(i + 1);
-        CHECK_EQ(info.keys[i].id, i + 1);
-        CHECK(memcmp(info.keys[i].check, wanted.check, sizeof wanted.check) == 0);
-        CHECK(info.keys[i].since != 0);
+        CHECK_EQ(info.encryption_keys[i].id, i + 1);
+        CHECK(memcmp(info.encryption_keys[i].check, wanted.check, sizeof wanted.check) == 0);
+        CHECK(info.encryption_keys[i].since != 0);
     }
     close_queue(other);
     close_queue(one);
@@ -88,10 +88,10 @@ static void oldest_key_is_evicted_at_the_limit(void)
     CHECK_STATUS(mpq_meta_info_get(queue, &open, &call, &error), MPQ_OK, error);
     close_queue(queue);
     read_info_ok(&fixture, &info);
-    CHECK_EQ(info.keys_count, MPQ_MAX_ENCRYPTION_KEYS);
-    CHECK_EQ(info.keys[0].id, 4);
-    CHECK_EQ(info.keys[MPQ_MAX_ENCRYPTION_KEYS - 1].id, MPQ_MAX_ENCRYPTION_KEYS + 3);
-    CHECK(memcmp(info.keys, open.keys, sizeof info.keys) == 0);
+    CHECK_EQ(info.encryption_key_count, MPQ_MAX_ENCRYPTION_KEYS);
+    CHECK_EQ(info.encryption_keys[0].id, 4);
+    CHECK_EQ(info.encryption_keys[MPQ_MAX_ENCRYPTION_KEYS - 1].id, MPQ_MAX_ENCRYPTION_KEYS + 3);
+    CHECK(memcmp(info.encryption_keys, open.encryption_keys, sizeof info.encryption_keys) == 0);
     fixture_remove(&fixture);
 }
 

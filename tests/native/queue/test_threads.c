@@ -80,7 +80,7 @@ static void consume(void)
         if (total % 1000 == 0) {
             struct mpq_stats stats;
             mpq_stats_get(queue, &stats);
-            CHECK(stats.settled_items <= stats.enqueued_items);
+            CHECK(stats.resolved_items <= stats.enqueued_items);
         }
     }
     CHECK_EQ(mpq_depth(queue), 0);

@@ -110,7 +110,7 @@ static void overwrite(uint64_t offset, size_t bytes)
     CHECK(close(fd) == 0);
 }
 
-enum damage { DELETED, TRUNCATED, HEADERS, BODY, SETTLED_ITEM, DAMAGES };
+enum damage { DELETED, TRUNCATED, HEADERS, BODY, RESOLVED_ITEM, DAMAGES };
 
 /* Corrupts the first segment, and returns the number of held items that this destroys. */
 static uint32_t corrupt(enum damage damage)

@@ -171,7 +171,7 @@ def delayed(path: Path) -> None:
 
 
 def held(path: Path) -> None:
-    """Create a queue with held items in detached segments, and with settled marks.
+    """Create a queue with held items in detached segments, and with resolved marks.
 
     The held items are a retry whose delay has passed, an item that was in flight for long, a
     delayed put and a delayed retry. The last two are due in about 25 years.

@@ -93,7 +93,7 @@ def test_fd_reflects_existing_items_and_seal_immediately(open_queue: OpenQueue) 
         assert not not_readable(c)
 
 
-def test_seal_signals_the_fd_once_all_items_are_settled(open_queue: OpenQueue) -> None:
+def test_seal_signals_the_fd_once_all_items_are_resolved(open_queue: OpenQueue) -> None:
     q = open_queue()
     q.put_many([b"a", b"b"])
     with q.consumer() as c:

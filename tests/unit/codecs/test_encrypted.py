@@ -145,8 +145,8 @@ def test_stored_format_matches_the_specification(open_queue: OpenQueue, spool: P
     assert aead.AESGCM(key).decrypt(nonce, body[36:], covered) == b'"%s"' % SECRET.encode()
     assert q._keys()[2] == ((7, hkdf(uuid, b"mpqueue key check 7", 16)),)
     meta = layout.META_SLOT.unpack((spool / "meta").read_bytes())
-    entry = layout.ENCRYPTION_KEY.unpack(meta["keys"])
-    assert (meta["keys_count"], entry["id"], entry["check"]) == (1, 7, q._keys()[2][0][1])
+    entry = layout.ENCRYPTION_KEY.unpack(meta["encryption_keys"])
+    assert (meta["encryption_key_count"], entry["id"], entry["check"]) == (1, 7, q._keys()[2][0][1])
     assert len(body) == len(SECRET) + 2 + 52
 
 

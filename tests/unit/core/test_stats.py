@@ -41,8 +41,8 @@ LIFETIME_COUNTERS = [
     "leases_expired",
     "dead_items",
     "items_skipped",
-    "items_settled",
-    "bytes_settled",
+    "items_resolved",
+    "bytes_resolved",
     "claim_gaps",
     "lost_items",
     "lost_bytes",
@@ -150,22 +150,22 @@ def test_each_operation_changes_only_the_expected_fields(open_queue: OpenQueue) 
     second = c.reserve()
     tracker.assert_changed(items_delivered=1, **taken, read_seq=1)
 
-    settled = {
+    resolved = {
         "depth": -1,
         "backlog_bytes": -FRAME_100,
-        "items_settled": 1,
-        "bytes_settled": FRAME_100,
+        "items_resolved": 1,
+        "bytes_resolved": FRAME_100,
     }
     acked = {"items_acked": 1, "reserved_items": -1, "reserved_bytes": -FRAME_100}
     second.ack()
-    tracker.assert_changed(**settled, **acked)
+    tracker.assert_changed(**resolved, **acked)
     second.ack()
     tracker.assert_changed()
     first.ack()
-    tracker.assert_changed(**settled, **acked, floor=2, floor_lag_items=-2)
+    tracker.assert_changed(**resolved, **acked, floor=2, floor_lag_items=-2)
     assert c.skip() == 3
     after = {"floor": 1, "floor_lag_items": -1, "read_seq": 1}
-    tracker.assert_changed(**settled, items_skipped=1, ready_items=-1, **after)
+    tracker.assert_changed(**resolved, items_skipped=1, ready_items=-1, **after)
     assert q.stats().oldest_ready_age_seconds == 0.0
 
     q.seal()
@@ -421,8 +421,8 @@ def test_counts_are_exact_under_kills(
         assert not report.corrupt
         assert stats.depth == report.counts.depth == report.stated["depth"]
         assert stats.backlog_bytes == report.counts.backlog_bytes
-        assert stats.items_enqueued == stats.items_settled + stats.depth
-        assert stats.items_settled == stats.items_acked + stats.claim_gaps
+        assert stats.items_enqueued == stats.items_resolved + stats.depth
+        assert stats.items_resolved == stats.items_acked + stats.claim_gaps
         assert stats.items_delivered >= stats.items_acked + stats.items_nacked
         assert stats.items_redelivered <= stats.items_delivered
         assert (stats.lost_items, stats.torn_items, stats.fault) == (0, 0, False)
@@ -441,7 +441,7 @@ def test_counts_are_exact_under_kills(
     assert taken == dead.ready
     assert stats.items_enqueued == stats.items_acked + stats.claim_gaps
     assert (stats.depth, stats.backlog_bytes, stats.ready_items) == (0, 0, 0)
-    assert stats.bytes_enqueued == stats.bytes_settled
+    assert stats.bytes_enqueued == stats.bytes_resolved
 
 
 @pytest.mark.crash
@@ -542,7 +542,7 @@ def test_loss_is_logged_once(
     stats = q.stats()
     assert (stats.lost_items, stats.loss_events, stats.corrupt_saved) == (1, 1, 1)
     assert stats.lost_bytes == 64
-    assert (stats.items_acked, stats.items_settled, stats.depth) == (2, 3, 0)
+    assert (stats.items_acked, stats.items_resolved, stats.depth) == (2, 3, 0)
     q.close()
     q = open_queue()
     with q.consumer() as c:

@@ -207,7 +207,7 @@ with mpqueue.Queue(sys.argv[1]).consumer() as c:
 
 
 @pytest.mark.parametrize("retain", [0, HOUR])
-def test_settled_segments_after_a_held_item_are_reclaimed(spool: Path, retain: int) -> None:
+def test_resolved_segments_after_a_held_item_are_reclaimed(spool: Path, retain: int) -> None:
     options = {"segment_size": 1 << 16, "keep_segments": 0, "retain": retain}
     with mpqueue.Queue(spool, **options) as q, q.consumer() as c:
         q.put(b"slow")

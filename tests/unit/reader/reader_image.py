@@ -228,8 +228,8 @@ class Image:
             "uuid": UUID.bytes,
             "hash_seed": SEED,
             "epoch": EPOCH,
-            "seq_mark": 1 << 20,
-            "generation_mark": 1 << 10,
+            "seq_high_water": 1 << 20,
+            "generation_high_water": 1 << 10,
             "inode": stat.st_ino,
             "device": stat.st_dev,
             "options": bytes(options),
@@ -276,15 +276,15 @@ class Image:
             next_seq=last.next_seq,
             items=last.next_seq - 1,
         )
-        settled = (
+        resolved = (
             self.window_start - 1 + len([seq for seq in self.acked if seq >= self.window_start])
         )
-        settled += self.totals.get("lost_items", 0)
+        resolved += self.totals.get("lost_items", 0)
         record = checked(
             layout.CONSUMER_RECORD,
             window_start=self.window_start,
             window_position=self.window_position,
-            totals=(settled, 0, settled, 0, 0, 0, 0, 0),
+            totals=(resolved, 0, resolved, 0, 0, 0, 0, 0),
         )
         boot = Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
         values: dict[str, Any] = {

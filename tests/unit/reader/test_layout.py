@@ -37,7 +37,7 @@ CONSTANTS = {
     "MPQ_PAD": layout.PAD,
     "MPQ_MARK_DELAYED": layout.MARK_DELAYED,
     "MPQ_MARK_HELD": layout.MARK_HELD,
-    "MPQ_MARK_SETTLED": layout.MARK_SETTLED,
+    "MPQ_MARK_RESOLVED": layout.MARK_RESOLVED,
     "MPQ_MARK_DUE_SHIFT": layout.MARK_DUE_SHIFT,
     "MPQ_FLAG_DELAYED": layout.FLAG_DELAYED,
     "MPQ_FRAME_ALIGN": layout.FRAME_ALIGN,
@@ -141,7 +141,7 @@ def test_positions_round_trip_and_order() -> None:
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference/format.md"
 UNITS = {"u64": 8, "u32": 4, "u16": 2, "bytes": 1, "entries": layout.ENCRYPTION_KEY.size}
-OTHER_WORDS = {"window": "bitmap", "magic": "MPQ-", "keys_count": "keys in use"}
+OTHER_WORDS = {"window": "bitmap", "magic": "MPQ-", "encryption_key_count": "keys in use"}
 
 
 def _rows(section: str) -> list[tuple[int, int, str]]:

@@ -92,7 +92,7 @@ def test_inspection_closes_its_descriptors(image: Image) -> None:
     assert not ours()
 
 
-def test_settled_items_are_left_out_unless_asked_for(image: Image) -> None:
+def test_resolved_items_are_left_out_unless_asked_for(image: Image) -> None:
     segment = image.segment()
     for number in range(70):
         offset = segment.put(b"item %d" % number)
@@ -108,7 +108,7 @@ def test_settled_items_are_left_out_unless_asked_for(image: Image) -> None:
     assert seqs(image.path) == wanted
     report = verify(image.path)
     assert report.counts.depth == report.stated["depth"] == len(wanted)
-    assert report.counts.settled == 3
+    assert report.counts.resolved == 3
 
 
 def test_scan_crosses_padding_and_epochs(image: Image) -> None:
@@ -219,7 +219,7 @@ def test_missing_segments_are_reported_with_their_item_range(
 ) -> None:
     """Missing segments are reported even if they precede the first remaining file.
 
-    Items 1 and 3 are already settled, so they do not count as lost.
+    Items 1 and 3 are already resolved, so they do not count as lost.
     """
     for _ in range(3):
         segment = image.segment()
@@ -230,7 +230,7 @@ def test_missing_segments_are_reported_with_their_item_range(
     image.window_position = layout.position(1, layout.SEGMENT_FIRST + 10048)
     image.cursor_next_seq, image.durable_position = segment.next_seq, segment.end
     image.durable_items = 12
-    image.totals["settled_items"] = 2
+    image.totals["resolved_items"] = 2
     if live:
         image.live()
     image.write()
@@ -280,7 +280,7 @@ def test_erased_start_of_the_floor_segment_counts_as_lost(
 
 @pytest.mark.parametrize("rolled", [False, True])
 def test_corruption_before_padding_at_the_floor_is_not_a_loss(image: Image, rolled: bool) -> None:
-    """A power cut erased the settled items and two more, which recovery replaced with padding."""
+    """A power cut erased the resolved items and two more, which recovery replaced with padding."""
     segment = image.segment()
     for _ in range(3):
         segment.put(b"settled" * 100)
@@ -296,8 +296,8 @@ def test_corruption_before_padding_at_the_floor_is_not_a_loss(image: Image, roll
     (image.path / name()).write_bytes(data)
     report = verify(image.path)
     assert (report.counts.lost, report.counts.ready, report.corrupt) == (0, 1, False)
-    settled = [finding.seq for finding in report.findings if "only settled" in finding.message]
-    assert settled == ([1] if rolled else [])  # Only the roll record identifies those items.
+    resolved = [finding.seq for finding in report.findings if "only resolved" in finding.message]
+    assert resolved == ([1] if rolled else [])  # Only the roll record identifies those items.
     assert seqs(image.path) == [6]
 
 
@@ -335,7 +335,7 @@ def test_counted_items_missing_from_the_segments_are_an_error(image: Image) -> N
     image.write()
     report = verify(image.path)
     (finding,) = [f for f in report.findings if f.severity == "error"]
-    assert "1 unsettled item is missing" in finding.message
+    assert "1 unacked item is missing" in finding.message
 
 
 def test_abandoned_claim_after_the_tail_is_ignored(image: Image) -> None:
@@ -536,7 +536,7 @@ def test_partly_acked_batch_is_not_discarded_as_torn(image: Image) -> None:
     assert seqs(image.path) == [3]
 
 
-def test_seqs_settled_by_a_repair_are_not_lost_again(image: Image) -> None:
+def test_seqs_resolved_by_a_repair_are_not_lost_again(image: Image) -> None:
     segment = image.segment()
     segment.put(b"one")
     segment.put(bytes(80), code=layout.PAD, flags=layout.FLAG_PAD, seq=3)

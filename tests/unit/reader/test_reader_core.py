@@ -39,7 +39,7 @@ def assert_counts_match(path: Path, queue: mpqueue.Queue) -> None:
     assert report.counts.backlog_bytes == stats.backlog_bytes
     with inspect(path) as view:
         assert len(list(view.items())) == report.counts.ready
-        assert view.counters["settled_items"] == stats.items_settled
+        assert view.counters["resolved_items"] == stats.items_resolved
         assert view.counters["acked_items"] == stats.items_acked
         assert read_floor(view) == stats.floor
 
@@ -165,7 +165,7 @@ def test_active_queue_is_never_reported_as_corrupt(tmp_path: Path) -> None:
 def test_items_acked_during_verify_are_not_reported_as_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Segments reclaimed between the snapshot and the scan held only settled items."""
+    """Segments reclaimed between the snapshot and the scan held only resolved items."""
     path = tmp_path / "queue"
     module = sys.modules[verify.__module__]
     real = module._check_files
@@ -174,12 +174,12 @@ def test_items_acked_during_verify_are_not_reported_as_lost(
         for _ in range(40):
             queue.put(b"x" * 10_000)
 
-        def settle_most(inspection: object) -> object:
+        def resolve_most(inspection: object) -> object:
             consumer.ack_many(consumer.reserve_many(30, timeout=0))
             consumer.checkpoint()
             return real(inspection)
 
-        monkeypatch.setattr(module, "_check_files", settle_most)
+        monkeypatch.setattr(module, "_check_files", resolve_most)
         report = verify(path)
         assert queue.stats().segments_removed + queue.stats().kept_segments > 0
         assert not report.corrupt, report.findings
@@ -188,7 +188,7 @@ def test_items_acked_during_verify_are_not_reported_as_lost(
 
 
 def test_deleted_segments_lose_only_their_own_items(tmp_path: Path, rng: random.Random) -> None:
-    """After segments are deleted, every unsettled item is either found or counted as lost."""
+    """After segments are deleted, every unresolved item is either found or counted as lost."""
     source = tmp_path / "source"
     place: dict[int, int] = {}
     with mpqueue.Queue(source, **SMALL) as queue, queue.consumer() as consumer:

@@ -191,7 +191,7 @@ def test_corruption_at_the_start_of_an_epoch_loses_one_item(
             item.ack()
         assert bodies == [b"before", b"1" * 6, b"2" * 6]
         stats = queue.stats()
-        assert (stats.depth, stats.lost_items, stats.items_settled) == (0, 1, 4)
+        assert (stats.depth, stats.lost_items, stats.items_resolved) == (0, 1, 4)
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])

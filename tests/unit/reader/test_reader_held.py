@@ -201,7 +201,7 @@ def test_history_continues_after_reclaimed_segments(spool: Path, held: list[Reco
     assert [record.seq for record in history[:10]] == [1, 2, 3, 4, 5, 26, 27, 28, 29, 30]
 
 
-def test_items_settled_during_a_scan_are_not_lost(spool: Path, held: list[Record]) -> None:
+def test_items_resolved_during_a_scan_are_not_lost(spool: Path, held: list[Record]) -> None:
     with inspect(spool) as view:
         drain(spool)
         assert 1 not in list_segments(spool)

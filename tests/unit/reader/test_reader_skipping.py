@@ -41,7 +41,7 @@ def test_skipping_changes_no_result(tmp_path: Path, seed: int, rebooted: bool) -
             (path / "control").unlink()
         with inspect(path) as view:
             assert view.trusted != rebooted
-            items = [f for f in view.scan() if f.kind == ITEM and f.unsettled(view.acks)]
+            items = [f for f in view.scan() if f.kind == ITEM and f.unresolved(view.acks)]
             seqs = [frame.seq for frame in items]
             for start in (0, seqs[-1], seqs[-1] + 1, *rng.sample(seqs, 5)):
                 found = [record.seq for record in view.items(start)]

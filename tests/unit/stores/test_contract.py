@@ -442,7 +442,7 @@ def test_stats_fields_have_the_same_meaning(open_one: Open) -> None:
         now = q.stats()
     assert (now.items_enqueued, now.items_duplicate, now.items_dropped, now.full) == (4, 1, 1, 1)
     assert (now.items_delivered, now.items_redelivered, now.items_nacked) == (3, 0, 1)
-    assert (now.items_acked, now.items_skipped, now.items_settled) == (1, 1, 2)
+    assert (now.items_acked, now.items_skipped, now.items_resolved) == (1, 1, 2)
     assert (now.depth, now.ready_items, now.reserved_items, now.delayed_items) == (2, 0, 1, 1)
     assert (now.floor, now.next_seq, now.floor_lag_items) == (3, 5, 2)
     assert 0 < now.oldest_ready_age_seconds < 60

@@ -151,7 +151,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
 
 
 def _awaiting_dead_letter(view: Inspection) -> Record | None:
-    """Return the last item that a consumer failed to dead-letter, if it is still unsettled."""
+    """Return the last item that a consumer failed to dead-letter, if it is still unresolved."""
     control = view.source.control
     if control is None or not (seq := control.values["refused_dead_seq"]):
         return None
@@ -291,7 +291,7 @@ def _history(view: Inspection) -> Iterator[Advice]:
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
     # The counters in the control file are exact even if the scan skipped items.
     counts = report.counts._replace(**report.stated)
-    text = f"{count(counts.depth, 'unsettled item')} ({output.human_bytes(counts.backlog_bytes)})"
+    text = f"{count(counts.depth, 'unacked item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
     # Prefer the age from the live statistics, which ignores delayed items. A scan of the files
     # includes them.

@@ -336,7 +336,7 @@ def _strict_order(view: Inspection, now: Stats) -> Iterator[str]:
         time.sleep(0.02)
         with inspect(view.path) as later:
             latest = read_stats(later) or now
-        if latest.items_settled != now.items_settled or not latest.ready_items:
+        if latest.items_resolved != now.items_resolved or not latest.ready_items:
             return
     if latest.items_redelivered > now.items_redelivered and latest.depth > 1:
         yield (

@@ -113,7 +113,9 @@ def _for_files(view: Inspection, path: Path, key_window: int) -> Need:
 def _unused_segments(view: Inspection) -> list[int]:
     """Return the generations that recovery deletes before it creates a lost file."""
     acks = view.acks
-    needed = {frame.generation for frame in view.scan() if not acks.settled(frame.seq, frame.state)}
+    needed = {
+        frame.generation for frame in view.scan() if not acks.resolved(frame.seq, frame.state)
+    }
     first, _ = layout.position_parts(acks.window_position)
 
     def is_unused(generation: int) -> bool:
