@@ -49,9 +49,10 @@ def refuse_yield(depth: int = 0) -> None:
 
 @lru_cache(maxsize=128)
 def _block_yields(code: CodeType, offset: int) -> bool | None:
-    """Return whether the innermost `with` block after the call at `offset` contains a yield.
+    """Return whether the `with` block of the call at bytecode `offset` contains a yield.
 
-    Return None if there is no such block.
+    That is the block that the call enters, or else the innermost block that encloses the call.
+    Return None if there is neither.
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """

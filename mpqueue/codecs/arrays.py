@@ -63,7 +63,8 @@ class Numpy(Base):
         numpy = self._np
         if not isinstance(value, numpy.ndarray) or isinstance(value, numpy.ma.MaskedArray):
             raise TypeError(
-                f"{type(value).__name__} is not a plain array; convert it with numpy.asarray()"
+                f"expected a numpy array without a mask, not {type(value).__name__}; convert it "
+                "with numpy.asarray()"
             )
         if self._dtype is not None and value.dtype != self._dtype:
             raise ValueError(

@@ -37,7 +37,7 @@ add_library(mpqcore STATIC
   consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c
   recovery/rebuild_held.c recovery/rebuild_map.c recovery/rebuild_scan.c recovery/recover.c
-  recovery/sweep.c recovery/upgrade.c recovery/version.c
+  recovery/segment_sweep.c recovery/upgrade.c recovery/version.c
   queue/admin.c queue/delay_index.c queue/encryption_keys.c queue/open.c queue/settings.c
   queue/stats.c)
 set_target_properties(mpqcore PROPERTIES POSITION_INDEPENDENT_CODE ON)

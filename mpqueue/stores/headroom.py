@@ -44,7 +44,10 @@ class Headroom:
         return os.path.lexists(self._path)
 
     def create(self) -> None:
-        """Create an empty file if there is none and that is possible. The store must be locked."""
+        """Create an empty headroom file if it is missing, and ignore any error in doing so.
+
+        The caller must hold the store's lock.
+        """
         if not self.exists():
             self._resize(0)
 

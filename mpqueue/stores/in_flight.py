@@ -58,7 +58,8 @@ class InFlight(Generic[T]):
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
-        # The seq and delivery of each item that the application left unsettled.
+        # The sequence number and `Delivery` object of each item that the application abandoned
+        # without settling it.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()
         self._unstored: set[int] = set()  # Items whose changed attempts close() has to store.
         # The due times that close() has to store, as Unix time in nanoseconds, or 0 for none.

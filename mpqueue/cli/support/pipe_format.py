@@ -5,8 +5,9 @@ The data cannot show the format: a newline may separate two items or belong to o
 announces the format with a POSIX record lock on the pipe. The lock does not affect other programs.
 The lock's offset encodes the format and the process ID, so that several writers can share a pipe.
 
-In the same way, `exec` and `work` announce that they write the output of jobs, and `put` and
-`import` announce the format that they read.
+Other commands use these locks too. `exec` and `work` tell the reader that the pipe carries the
+output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
+can end the output of each job with the right separator.
 """
 
 from __future__ import annotations

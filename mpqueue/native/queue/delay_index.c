@@ -209,8 +209,8 @@ static void check_scanned(struct pass *pass, uint64_t read_position)
         .next = MPQ_POSITION_OFF(position),
         .limit = MPQ_POSITION_OFF(position) + MPQ_FRAME_HEADER};
     if (iter.segment != NULL && mpq_frame_next(pass->queue, &iter) && skip_if_delayed(pass, &iter))
-        /* The consumer no longer treats the item as delayed. It only appears delayed, because the
-         * due time in a mark is rounded up. */
+        /* The consumer reports that this item is ready or in flight. Its mark shows a future due
+         * time only because marks round due times up. */
         pass->ready_since = pass->now;
 }
 

@@ -18,7 +18,7 @@
 #include "ack/cursor.h"
 #include "log/generations.h"
 #include "recovery/rebuild.h"
-#include "recovery/sweep.h"
+#include "recovery/segment_sweep.h"
 
 #define RETAIN_MARGIN 3u /* the next tail, a preallocated segment and one for compaction */
 

@@ -29,7 +29,7 @@
 #include "ack/cursor.h"
 #include "log/generations.h"
 #include "recovery/rebuild.h"
-#include "recovery/sweep.h"
+#include "recovery/segment_sweep.h"
 #include "recovery/version.h"
 
 /* ---- temporary files */

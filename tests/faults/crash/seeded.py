@@ -481,7 +481,7 @@ BUGS = (
     ),
     Bug(
         "the sweep deletes detached segments",
-        "recovery/sweep.c",
+        "recovery/segment_sweep.c",
         " || mpq_generations_contain(held, generation)",
         "",
         POWER,

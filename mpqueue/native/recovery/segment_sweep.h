@@ -1,6 +1,6 @@
-/* sweep.h - Remove the segment files that the queue no longer needs. */
-#ifndef MPQ_RECOVERY_SWEEP_H
-#define MPQ_RECOVERY_SWEEP_H
+/* segment_sweep.h - Remove the segment files that the queue no longer needs. */
+#ifndef MPQ_RECOVERY_SEGMENT_SWEEP_H
+#define MPQ_RECOVERY_SEGMENT_SWEEP_H
 
 #include "log/generations.h"
 

@@ -1,8 +1,8 @@
-/* sweep.c - Remove the segment files that the queue no longer needs.
+/* segment_sweep.c - Remove the segment files that the queue no longer needs.
  *
  * I1. A segment is removed or set aside for reuse only if it is older than `oldest`, the start of
  *     the ring, and has no held items. */
-#include "recovery/sweep.h"
+#include "recovery/segment_sweep.h"
 
 #include "shm/handle.h"
 #include "log/segment.h"
