@@ -51,7 +51,7 @@ CHUNK = 1 << 20
 TRIES = 1000
 STAGING_SUFFIX = ".mpqueue-tmp"
 TEMPORARY_META = "making-meta"
-FILES = ("meta", TEMPORARY_META, "cursor", "keys", forward_file.NAME)
+FILES = ("meta", TEMPORARY_META, "cursor", "keys", *forward_file.NAMES)
 
 
 def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
@@ -216,7 +216,7 @@ class _Snapshot:
     def write(self, target: Path, with_forward_state: bool) -> None:
         """Write and sync all files of the copy, with `meta` last.
 
-        The file `forward`, which records a forwarder's progress, is written only if
+        The files `forward` and `logd`, which record what was sent, are written only if
         `with_forward_state` is true.
         """
         os.chmod(target, self._directory.stat().st_mode & 0o7777)
@@ -248,6 +248,8 @@ class _Snapshot:
             self._write_file(target / "keys", read_file(self._directory / "keys"))
         if with_forward_state:
             self._write_file(target / forward_file.NAME, self._forwarded())
+            if (logd := self._directory / forward_file.LOGD_NAME).is_file():
+                self._write_file(target / logd.name, read_file(logd))
         self._write_file(target / "cursor", 2 * self._cursor(acks))
         self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())
         _sync(target)

@@ -3,6 +3,7 @@
 The queue's acks cannot serve this purpose, because they also cover items that were dead-lettered or
 consumed by another program. The file is in the queue directory so that it is always copied together
 with the queue. The file's first sector contains a `State`. A journal of ledger changes follows.
+`mpqueue logd` keeps its own ledger in the file `logd`, which has the same format.
 
 Invariants:
     I1. A record is saved in the ledger before it is sent. Its confirmation is saved before its item
@@ -56,7 +57,7 @@ def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
 
 
 class StateFile:
-    """The open `forward` file. The consumer role ensures that it has only one writer.
+    """An open state file. The consumer role ensures that it has only one writer.
 
     Attributes:
         state: The current state. Changes take effect on disk at the next `save()`.
@@ -67,12 +68,13 @@ class StateFile:
         incomplete: Whether the ledger that was loaded may lack records up to `state.offered`.
     """
 
-    def __init__(self, queue: Queue[Any]) -> None:
-        """Open the file, creating it if necessary."""
-        found = read(queue.path, queue._files_uuid)
+    def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
+        """Open the file `name` in the queue directory, creating it if necessary."""
+        self.name = name
+        found = read(queue.path, queue._files_uuid, name)
         state = found or State(queue._files_uuid)
         self._directory = Path(queue.path)
-        self._paths = os.path.join(queue.path, NAME), os.path.join(queue.path, "meta")
+        self._paths = os.path.join(queue.path, name), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()

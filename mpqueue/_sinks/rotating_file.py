@@ -27,7 +27,8 @@ Other programs, such as logrotate, may move, truncate, replace or append to F. T
 before each batch, by a change of the inode or the size. Entries that they remove are not written
 again, with one exception: if F was replaced by an older copy or lost its end, P is moved back. If
 entries contain their positions, P becomes that of the last entry of F. Otherwise, such a file is
-recognized by having the same first line and fewer lines, and the caller computes the new P.
+recognized by having the same first line and fewer lines, and the caller computes the new P. The
+same check is applied to the previous F after a rotation, if that file is still open or named F.N.
 """
 
 from __future__ import annotations
@@ -89,13 +90,14 @@ class RotatingFile:
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Callable[[Position, int], Position] | None = None,
+        resume: Callable[[str, Position], Position] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
 
         Args:
             path: The file to append to.
-            queue: The queue's UUID. A checkpoint written for another queue is ignored.
+            queue: The queue's UUID. By default, the position of another queue is ignored.
             synced: Whether each batch is flushed to disk.
             max_bytes: Rotate before an entry that would make the file larger than this, unless the
                 file is empty. None disables rotation.
@@ -106,6 +108,8 @@ class RotatingFile:
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
                 the last position and a number of lost lines, and returns the new position.
+            resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
+                is none, and returns the position to use. It is called before `rewind`.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -123,6 +127,7 @@ class RotatingFile:
         self._boot = boot_id()
         self._position: Position = (0, 0)
         self._rewind = rewind
+        self._choose_position = resume
         self._lines = self._head = 0
         # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
         # compares them with its entries to avoid duplicates.
@@ -179,12 +184,6 @@ class RotatingFile:
         """
         return position <= self._position
 
-    def move_to(self, position: Position | None) -> None:
-        """Durably replace the position, without changing the data file."""
-        if position != self.position:
-            self._position = position or (0, 0)
-            self._write_both_slots()
-
     def refresh(self) -> None:
         """Pick up changes that another program has made to the file.
 
@@ -218,21 +217,24 @@ class RotatingFile:
                 return
         last = self._position
         self._follow()
-        # _follow() found that the file has lost its last entries. Appending later entries now would
-        # hide that loss.
-        if self._position != last:
-            raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
+        self._require_position(last)
         lines: list[bytes] = []
         size = self._size
         for position, data in entries:
             if self._max_bytes is not None and size and size + len(data) > self._max_bytes:
                 self._append(lines, last)
                 self._rotate()
+                self._require_position(last)
                 lines, size = [], self._size
             lines.append(data)
             size += len(data)
             last = position
         self._append(lines, last)
+
+    def _require_position(self, last: Position) -> None:
+        """Raise if the file has lost its last entries, because later ones would hide that loss."""
+        if self._position != last:
+            raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
 
     # ---- The data file
 
@@ -356,6 +358,7 @@ class RotatingFile:
         """Open or create the file at `path`, keeping its contents."""
         if self._file is not None and not self._file.closed:
             model: os.stat_result | None = os.fstat(self._fd)
+            self._check_previous_file()
         else:
             model = descriptors.stat_first(f"{self.path}.1", f"{self.path}.mark")
         flags = os.O_RDWR | os.O_APPEND | os.O_CLOEXEC
@@ -367,6 +370,18 @@ class RotatingFile:
         same_inode, self._inode = self._inode == found.st_ino, found.st_ino
         self._adopt(found.st_size, same_inode)
         self._flush_directory()
+
+    def _check_previous_file(self) -> None:
+        """Move `position` back if the open file lost its last entries before it was rotated."""
+        found = os.fstat(self._fd)
+        if self._inode and _bytes_before(self._fd, self._size) == self._tail:
+            return
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(found, os.stat(self.path)):
+                return  # The file was not rotated, so _adopt() checks it.
+        if self._rewind is not None and _hash_head(self._fd) == self._head:
+            self._count_lines(found.st_size, False, self._rewind)
+        self._move_back_to_last_entry(found.st_size)
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
@@ -384,11 +399,12 @@ class RotatingFile:
                 self._lines, self._head = self._lines + 1, _hash_head(self._fd)
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._flush(self._fd)
+        self._move_back_to_last_entry(self._size)
+
+    def _move_back_to_last_entry(self, size: int) -> None:
         if self._position_of is not None and self.position is not None:
-            positions = map(self._position_of, _lines_backward(self._fd, self._size))
-            last = next(filter(None, positions), self._position)
-            if last < self._position:
-                self._position = last
+            last = _last_position(self._fd, size, self._position_of)
+            self._position = min(self._position, last or self._position)
 
     def _count_lines(
         self, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
@@ -421,17 +437,23 @@ class RotatingFile:
 
     def _recover(self) -> None:
         saved = self._read_checkpoint()
+        queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
+        if self._choose_position is not None:
+            self._position = self._choose_position(queue, position)
+        elif queue == self._queue:
+            self._position = position
         if saved is not None:
             self._turn = saved.turn
-            if saved.queue == self._queue:
-                self._position = saved.epoch, saved.seq
-                if self._rewind is not None:
-                    self._lines, self._head = saved.lines, saved.head
-                self._find_interrupted_batch(saved)
-            else:
-                self._warn(f"{self.path}: the file was written from another queue, {saved.queue}")
+            if queue != self._queue:
+                self._warn(f"{self.path}: the file was written from another queue, {queue}")
+            if self._rewind is not None:
+                self._lines, self._head = saved.lines, saved.head
+            self._find_interrupted_batch(saved)
+            self._resuming &= queue == self._queue
         if not self._resuming:
             self._open()
+        if saved is None and self._position_of is not None:
+            self._position = _last_position(self._fd, self._size, self._position_of) or (0, 0)
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
         self._write_both_slots()
@@ -551,6 +573,22 @@ def _lines_backward(fd: int, size: int) -> Iterator[bytes]:
             parts = []
         parts.append(first)
     yield b"".join(reversed(parts))
+
+
+def _last_position(
+    fd: int, size: int, position_of: Callable[[bytes], Position | None]
+) -> Position | None:
+    return next(filter(None, map(position_of, _lines_backward(fd, size))), None)
+
+
+def has_entries(path: str, position_of: Callable[[bytes], Position | None]) -> bool:
+    """Return whether the file exists and has a line for which `position_of` returns a position."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return False
+    with descriptors.closing(fd):
+        return _last_position(fd, os.fstat(fd).st_size, position_of) is not None
 
 
 def source_uuid(path: str | os.PathLike[str]) -> str | None:

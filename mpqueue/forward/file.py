@@ -12,7 +12,7 @@ from functools import partial
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
+from mpqueue._sinks.rotating_file import RotatingFile, has_entries, source_uuid
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
@@ -61,7 +61,7 @@ class LinesFile:
         self._queue = source.origin_uuid or source.uuid
         self._decrypted_from = source.decrypted_from
         try:
-            if self._has_checkpoint():
+            if self._has_checkpoint() or has_entries(self._path, partial(offset_in, self._queue)):
                 if source.renamed:
                     raise SinkRefused(
                         "the file was written under a different queue name; forward to another "

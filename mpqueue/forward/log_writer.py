@@ -1,8 +1,13 @@
 """The forwarder that `mpqueue logd` runs, which writes each item as text to a rotating file.
 
-It differs from other forwarders in how it resolves an ambiguous state. A repeated line is harmless
-compared with a stopped log, so it never refuses a file. If the ledger does not explain the file's
-position, it writes every queued item.
+It keeps its ledger in the file `logd`, so it and `mpqueue forward` are ordinary consumers to each
+other. It never refuses a file, because a repeated line is harmless compared with a stopped log.
+
+I1  The ledger contains only the records at the end of the current log. If it does not explain the
+    position in the file's checkpoint, it is cleared, and every queued item is written.
+I2  If the file has lost N lines, its position moves back over the last N records in the ledger,
+    which the forwarder then rewrites or counts as lost. Lines that these records do not account
+    for are counted as lost.
 """
 
 from __future__ import annotations
@@ -15,19 +20,22 @@ from types import SimpleNamespace
 from typing import Any
 
 from mpqueue._core.consumer import Item
-from mpqueue._core.forward_state import StateFile
+from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import offset_of, position_of
+from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError
+from mpqueue.forward import history
 from mpqueue.forward.feed import Feed
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.reconcile import Reconciler, address_of
 from mpqueue.forward.record import Record, Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 from mpqueue.pipeline import ONCE_ID
+from mpqueue.reader.forward_file import LOGD_NAME
 
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
@@ -35,53 +43,27 @@ _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 class LogFile:
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
-    state: StateFile
-
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
         self.name = path
         self._uuid = uuid
         self._options = options
         self._file: RotatingFile | None = None
-        self._inherited: Source | None = None
+
+    def attach(
+        self, resume: Callable[[str, Offset], Offset], rewind: Callable[[Offset, int], Offset]
+    ) -> None:
+        """Open and lock the file. The arguments are passed to `RotatingFile`."""
+        self.release()
+        self._file = RotatingFile(
+            self.name, self._uuid, resume=resume, rewind=rewind, **self._options
+        )
 
     def open(self, source: Source) -> None:
-        """Implement `Sink.open`."""
-        # The file has one position, so the lines of a queue's original are considered rotated.
-        self._inherited = source if source.uuid != self._uuid else None
-        if self._inherited:
-            return
-        if self._file is None:
-            self._file = RotatingFile(self.name, self._uuid, rewind=self._rewind, **self._options)
-        if not self._is_own(position_of(self._file.position)):
-            # This must be durable before the ledger grows, or the ledger could explain it later.
-            self._file.move_to(source.confirmed)
-
-    def _is_own(self, position: int) -> bool:
-        """Return whether the ledger shows that this queue left the file at `position`."""
-        ledger = self.state.ledger
-        if position >= ledger.confirmed:
-            return ledger.kind_at(position) is not None
-        # If the queue has used another destination since, the file has not lost the later records.
-        return self._same_file and position > 0 and bool(ledger.between(position - 1, position + 1))
-
-    @property
-    def _same_file(self) -> bool:
-        return self.state.state.sink == address_of(self)
-
-    def _rewind(self, last: Offset, lines: int) -> Offset:
-        if not self._same_file:
-            return last
-        ledger, position = self.state.ledger, position_of(last)
-        if not self._is_own(position):  # A copy of the queue wrote some of the lost lines.
-            position = ledger.confirmed
-        # Each record has at least one line, so no more than `lines` records were lost.
-        return offset_of(ledger.rewind(position, lines))
+        """Implement `Sink.open`. The file was already opened by `attach()`."""
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
-        if self._inherited:
-            return self._inherited.confirmed
         assert self._file is not None
         self._file.refresh()
         return self._file.position
@@ -108,6 +90,7 @@ class LogFile:
         """Close the file."""
         if self._file is not None:
             self._file.close()
+            self._file = None
 
 
 class _Lines(Records):
@@ -136,6 +119,7 @@ class LogWriter(Forwarder):
     undecodable = False
     """Whether an item could not be decoded."""
 
+    _state: StateFile
     _needs_bytes = False
     _offset_is_exact = False
 
@@ -163,16 +147,86 @@ class LogWriter(Forwarder):
         finally:
             self._file.release()
         # Items that an earlier run could not dead-letter are dead-lettered without being decoded.
-        self.undecodable |= bool(self.dead and self._file.state.state.rejected)
+        self.undecodable |= bool(self.dead and self._state.state.rejected)
 
     def _open_state(self) -> StateFile:
-        state = self._file.state = super()._open_state()
+        self._state = StateFile(self._queue, LOGD_NAME)
         if self._start_over:
-            state.clear()
-        return state
+            self._clear_ledger()
+        return self._state
+
+    def _reconciler(self, file: StateFile) -> Reconciler:
+        reconciler = super()._reconciler(file)
+        self._file.attach(self._resume, self._rewind)
+        return reconciler
+
+    def _resume(self, uuid: str, last: Offset) -> Offset:
+        """Return the position of a file whose checkpoint has this UUID and position (I1)."""
+        file, ledger, position = self._state, self._state.ledger, position_of(last)
+        address, origin = address_of(self._file), self._offsets.first_epoch
+        if file.state.origin < origin:  # The original queue may not have written these records.
+            file.apply(Change(ledger.confirmed, ledger.end))
+        recorded = ledger.kind_at(position) is not None
+        if uuid == self._queue.uuid:
+            # If the file has lost every record in the ledger, its position is just before them.
+            rewound = file.state.sink == address and ledger.kind_at(position + 1) is not None
+            explained = recorded or rewound
+        else:
+            inherited = any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
+            explained = inherited and recorded and position <= ledger.confirmed
+        if not explained:
+            rejected = file.state.rejected
+            self._clear_ledger()
+            file.state = file.state._replace(rejected=rejected)
+        # The reconciler must treat this as the same sink, even if the file or the queue has moved.
+        file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
+        file.sync()
+        return last if explained else (0, 0)
+
+    def _clear_ledger(self) -> None:
+        file = self._state
+        # A negative receipt means that lost records are still to be rewritten. Only the previous
+        # checkpoint shows which ones, so all records are counted.
+        lost = self._count_records(0, file.ledger.confirmed) if file.state.receipt < 0 else 0
+        file.clear()
+        self._count_as_lost(lost)
+
+    def _rewind(self, last: Offset, lines: int) -> Offset:
+        """Return the position of a file that has lost its last `lines` lines (I2)."""
+        file, end = self._state, position_of(last)
+        # Each record has at least one line, so no more than `lines` records were lost.
+        start = file.ledger.rewind(end, lines)
+        unexplained = lines - self._count_records(start, end)
+        if unexplained > 0:
+            removed = Ledger(end)
+            removed.spans, removed.sink = file.ledger.spans, start
+            records = history.missing_records(self._queue, removed, file.state.offered_time)
+            unexplained -= sum(each.body.count(b"\n") - 1 for each in self._format(records))
+        if start < file.ledger.confirmed:
+            file.state = file.state._replace(receipt=-1)
+        self._count_as_lost(max(0, unexplained))
+        return offset_of(start)
+
+    def _count_records(self, after: Position, until: Position) -> int:
+        return sum(span.records for span in self._state.ledger.between(after, until))
+
+    def _count_as_lost(self, lost: int) -> None:
+        """Add to the loss count, and sync the state before the checkpoint can hide the loss."""
+        file, state = self._state, self._state.state
+        file.save(state._replace(lost=state.lost + lost, unreported=state.unreported + lost))
+        file.sync()
+        if lost:
+            self.lost_is_exact = False
+            self._warn(
+                f"{self._file.name}: the log lost at most {count(lost, 'record')} that could not "
+                "be rewritten, because the ledger does not identify the missing lines"
+            )
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
-        for record in super()._missing(reconciler):
+        return self._format(super()._missing(reconciler))
+
+    def _format(self, records: Iterable[Record]) -> Iterable[Record]:
+        for record in records:
             (epoch, seq), value, headers, enqueued_at = record
             name = headers.get(ONCE_ID, f"{self._queue.uuid}:{epoch}:{seq}")
             item = SimpleNamespace(id=name, value=value, enqueued_at=enqueued_at)

@@ -121,7 +121,7 @@ class Reconciler:
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.ledger = file.ledger
         if file.corrupt:
-            warn(f"{queue.path}: the `forward` file is corrupt, so the ledger is lost")
+            warn(f"{queue.path}: the `{file.name}` file is corrupt, so the ledger is lost")
         if file.incomplete:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
@@ -232,7 +232,9 @@ class Reconciler:
         """
         found = self.probe()
         ledger, file = self.ledger, self._file
-        state, position = found.state, found.position
+        # The sink of logd can count a loss while it is being probed.
+        state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
+        position = found.position
         overtaken = ledger.write_off_ranges(found.overtaken)
         if (file.state.sink, file.state.name) != (state.sink, state.name):
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.

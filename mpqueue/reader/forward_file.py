@@ -1,4 +1,4 @@
-"""Read and check the `forward` file, which `mpqueue._core.forward_state` writes."""
+"""Read and check the files `forward` and `logd`, which `mpqueue._core.forward_state` writes."""
 
 from __future__ import annotations
 
@@ -16,13 +16,17 @@ from mpqueue.exceptions import FormatError
 from mpqueue.reader.files import Finding, read_file
 
 NAME = "forward"
+LOGD_NAME = "logd"
+NAMES = (NAME, LOGD_NAME)
+"""The state files, which have the same format. Each is named after the subcommand that owns it."""
 UNSAVED = -1
 
 _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
-_LEDGER_LOST = (
-    "so the forwarder cannot tell which acked items were sent; if the sink lacks any, the next "
-    "`mpqueue forward` requires --acked resend or --acked skip"
-)
+_LEDGER_LOST = {
+    NAME: "so the forwarder cannot tell which acked items were sent; if the sink lacks any, the "
+    "next `mpqueue forward` requires --acked resend or --acked skip",
+    LOGD_NAME: "so `mpqueue logd` may repeat its last batch and cannot rewrite earlier lines",
+}
 
 
 class State(NamedTuple):
@@ -82,13 +86,13 @@ class State(NamedTuple):
         return (self.epoch, self.seq) if self.seq else None
 
 
-def read(directory: str | os.PathLike[str], queue: str) -> State | None:
-    """Return the header of the `forward` file of the queue whose files have the UUID `queue`.
+def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> State | None:
+    """Return the header of a state file of the queue whose files have the UUID `queue`.
 
     Return None if the file is missing, empty, unreadable or corrupt, or belongs to another queue.
     """
     try:
-        with open(os.path.join(directory, NAME), "rb") as file:
+        with open(os.path.join(directory, name), "rb") as file:
             state = sector_record.unpack(file.read(sector_record.SIZE), State)
     except OSError:
         return None
@@ -119,41 +123,45 @@ def parse_journal(journal: bytes) -> tuple[list[Bases | Change], int]:
 
 
 def check(directory: Path, queue: str) -> list[Finding]:
-    """Return a warning for each problem in the file. `queue` is the UUID of the queue's files."""
+    """Return a warning for each problem in the state files. `queue` is as for `read()`."""
+    return [finding for name in NAMES for finding in _check_file(directory, queue, name)]
+
+
+def _check_file(directory: Path, queue: str, name: str) -> list[Finding]:
     for _ in range(_READ_ATTEMPTS):
         try:
-            data = read_file(directory / NAME)
+            data = read_file(directory / name)
         except FileNotFoundError:
             return []
         except FormatError:
-            text = "is not a regular file; move it away, so that `mpqueue forward` can run"
-            return [Finding("warning", NAME, -1, -1, text)]
-        if not (findings := _check_contents(data, queue)):
+            text = f"is not a regular file; move it away, so that `mpqueue {name}` can run"
+            return [Finding("warning", name, -1, -1, text)]
+        if not (findings := _check_contents(data, queue, name)):
             break
     return findings
 
 
-def _check_contents(data: bytes, queue: str) -> list[Finding]:
+def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
     if not data:  # The file stays empty until the forwarder's first successful connection.
         return []
     state = sector_record.unpack(data[: sector_record.SIZE], State)
     if state is None:
-        return [Finding("warning", NAME, 0, -1, f"the header is corrupt, {_LEDGER_LOST}")]
+        return [Finding("warning", name, 0, -1, f"the header is corrupt, {_LEDGER_LOST[name]}")]
     if state.queue != queue:
-        text = f"belongs to another queue ({state.queue}), {_LEDGER_LOST}"
-        return [Finding("warning", NAME, -1, -1, text)]
+        text = f"belongs to another queue ({state.queue}), {_LEDGER_LOST[name]}"
+        return [Finding("warning", name, -1, -1, text)]
     findings = []
     _, length = parse_journal(data[sector_record.SIZE :][: state.size])
     if length != state.size:
         text = (
-            "the ledger is corrupt or truncated; the next `mpqueue forward` reconstructs it, but "
+            f"the ledger is corrupt or truncated; the next `mpqueue {name}` reconstructs it, but "
             "may then overcount the items that the sink loses"
         )
-        findings.append(Finding("warning", NAME, sector_record.SIZE + length, -1, text))
+        findings.append(Finding("warning", name, sector_record.SIZE + length, -1, text))
     if state.unreported:
         text = (
             f"the sink lost {count(state.unreported, 'item')} that could not be resent; "
-            "`mpqueue forward` reports the loss with exit status 5 when it next exits"
+            f"`mpqueue {name}` reports the loss with exit status 5 when it next exits"
         )
-        findings.append(Finding("warning", NAME, -1, -1, text))
+        findings.append(Finding("warning", name, -1, -1, text))
     return findings

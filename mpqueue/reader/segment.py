@@ -23,7 +23,7 @@ from mpqueue.reader.files import (
 )
 
 QUEUE_FILE_NAME = re.compile(
-    r"meta|cursor|forward|(control|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
+    r"meta|cursor|forward|logd|(control|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
     r"|preparing(-(0|[1-9][0-9]*)){2}"
 )
 

@@ -522,6 +522,12 @@ def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records:
 class LogWorld(World):
     """A queue that retains its items and the file to which logd writes them."""
 
+    copied = False
+
+    @property
+    def state_file(self) -> Path:
+        return self.paths[-1] / forward_file.LOGD_NAME
+
     @property
     def log(self) -> Path:
         return self.directory / "log"
@@ -537,7 +543,9 @@ class LogWorld(World):
             writer.run(once=True)
         except Killed:
             self.state_file.write_bytes(self.at_kill)
-        assert not writer.lost
+        # A copy's ledger cannot identify lost lines if the original wrote to the file last.
+        assert self.copied or not writer.lost
+        self.lost += writer.lost
 
     def shorten(self, size: int, replace: bool) -> None:
         """Truncate the file or replace it with an older copy. Its first line remains."""
@@ -564,13 +572,15 @@ class LogWorld(World):
         self.queue.close()
         self.paths.append(copy)
         self.queue = mpqueue.Queue(copy)
-        self.exact = False
+        self.exact, self.copied = False, True
         self.write(kill_at)
 
     def verify(self) -> None:
         self.write()
         lines = self.lines()
-        assert {*lines, *self.consumed} == set(self.accepted)
+        written = {*lines, *self.consumed}
+        assert written <= set(self.accepted)
+        assert len(set(self.accepted) - written) <= self.lost
         assert not self.exact or len(lines) == len(set(lines))
 
 

@@ -423,8 +423,8 @@ def test_a_new_or_reused_file_receives_only_the_queued_items(
         consumer.take()
     for number, name in enumerate("abaaa"):
         q.put(b"%d" % number)
-        if number > 2:  # Earlier versions did not create the `forward` file.
-            (spool / "forward" if number == 3 else tmp_path / "a.mark").unlink()
+        if number > 2:  # Earlier versions did not create the `logd` file.
+            (spool / "logd" if number == 3 else tmp_path / "a.mark").unlink()
         assert _run(spool, tmp_path / name, "--raw") == exit_codes.OK
     assert [list(_lines(tmp_path / name)) for name in "ab"] == [list("0234"), ["1"]]
 
@@ -439,6 +439,86 @@ def test_lost_lines_that_cannot_be_rewritten_are_reported(
     os.truncate(tmp_path / "out", 2)
     assert _run(spool, tmp_path / "out", "--raw") == exit_codes.CORRUPT
     assert "lost at most 2 records" in capsys.readouterr().err
+
+
+def _write(spool: Path, file: Path, bodies: str) -> int:
+    """Put one item for each character, run logd and return its exit status."""
+    with mpqueue.Queue(spool, segment_size=1 << 16, retain=3600) as q:
+        q.put_many([body.encode() for body in bodies])
+    return _run(spool, file, "--raw")
+
+
+def test_logd_and_forward_have_separate_ledgers(spool: Path, tmp_path: Path) -> None:
+    file = tmp_path / "out"
+    _write(spool, file, "012")
+    with mpqueue.Queue(spool) as q:
+        q.put(b"forwarded")
+    forward = ["forward", str(spool), f"file:{tmp_path}/sink", "--once"]
+    assert main(forward) == 7
+    assert main([*forward, "--acked", "skip"]) == exit_codes.OK
+    state = (spool / "forward").read_bytes()
+    _write(spool, file, "34")
+    os.truncate(file, 2)
+    assert _write(spool, file, "5") == exit_codes.OK
+    assert list(_lines(file)) == list("012345")
+    assert (spool / "forward").read_bytes() == state
+
+
+@pytest.mark.parametrize("loss", ["older copy", "truncated", "truncated and rotated"])
+@pytest.mark.parametrize("change", ["none", "queue restored", "log moved"])
+def test_lost_lines_are_rewritten(spool: Path, tmp_path: Path, loss: str, change: str) -> None:
+    logs = tmp_path / "logs"
+    logs.mkdir()
+    _write(spool, logs / "out", "01")
+    shutil.copytree(logs, tmp_path / "old")
+    _write(spool, logs / "out", "23")
+    if loss == "older copy":
+        shutil.copytree(tmp_path / "old", logs, dirs_exist_ok=True)
+    else:
+        os.truncate(logs / "out", 4)
+    if loss == "truncated and rotated":
+        (logs / "out").rename(logs / "out.1")
+    if change == "queue restored":
+        spool = Path(mpqueue.backup(spool, tmp_path / "backup").path)
+    elif change == "log moved":
+        logs = logs.rename(tmp_path / "moved")
+    assert _write(spool, logs / "out", "4") == exit_codes.OK
+    assert list(_lines(logs / "out")) == list("01234")
+
+
+@pytest.mark.parametrize("change", ["another log", "ledger deleted", "another queue"])
+def test_lost_lines_that_are_not_in_the_ledger_are_counted(
+    spool: Path, tmp_path: Path, change: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "out"
+    _write(spool, file, "012")
+    if change == "another log":
+        _write(spool, tmp_path / "other", "abc")
+    elif change == "ledger deleted":
+        (spool / "logd").unlink()
+    else:
+        spool = tmp_path / "second"
+    _write(spool, file, "3")
+    os.truncate(file, 2)
+    assert _write(spool, file, "4") == exit_codes.CORRUPT
+    assert "lost at most 2 records" in capsys.readouterr().err
+    assert list(_lines(file)) == list("034")
+    assert _write(spool, file, "") == exit_codes.OK
+
+
+def test_an_unfinished_rewrite_is_counted_after_a_switch(spool: Path, tmp_path: Path) -> None:
+    _write(spool, tmp_path / "out", "012")
+    os.truncate(tmp_path / "out", 2)
+    full = OSError(28, "No space left on device")
+    with mock.patch("mpqueue._sinks.rotating_file.RotatingFile._write_all", side_effect=full):
+        assert _write(spool, tmp_path / "out", "") == exit_codes.IO_ERROR
+    assert _write(spool, tmp_path / "other", "") == exit_codes.CORRUPT
+
+
+def test_rewritten_records_with_several_lines_are_not_counted(spool: Path, tmp_path: Path) -> None:
+    _write(spool, tmp_path / "out", "0\n\n")
+    os.truncate(tmp_path / "out", 2)
+    assert _write(spool, tmp_path / "out", "") == exit_codes.OK
 
 
 def test_a_full_disk_uses_no_attempts(
