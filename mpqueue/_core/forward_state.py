@@ -53,7 +53,7 @@ def initial_contents(path: str | os.PathLike[str], queue: str) -> bytes:
     The contents record the original queue's default name in a sink, so that the backup uses the
     same name even if its directory is named differently.
     """
-    return sector_record.pack(State(queue, name=name_of(path))._asdict())
+    return State(queue, name=name_of(path)).pack()
 
 
 class StateFile:
@@ -156,7 +156,7 @@ class StateFile:
 
     def _commit(self, state: State) -> None:
         stored = state._replace(running=UNSAVED) if self._behind else state
-        self._behind |= not self._write(sector_record.pack(stored._asdict()), 0)
+        self._behind |= not self._write(stored.pack(), 0)
         self._saved = state
 
     def _write(self, data: bytes, offset: int) -> bool:
@@ -181,7 +181,7 @@ class StateFile:
         self.ledger.summarize(MAX_SPANS)
         journal = _snapshot(self.ledger) + _bases_entry(self.bases)
         state = self.state._replace(size=len(journal))
-        data = sector_record.pack(state._asdict()) + journal
+        data = state.pack() + journal
         temporary = self._directory / f"making-{os.urandom(8).hex()}"
         self._rewrite_at = _REWRITE_BYTES + 2 * self._size
         try:

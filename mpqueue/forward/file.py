@@ -9,10 +9,12 @@ import errno
 import os
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.rotating_file import RotatingFile, has_entries, source_uuid
+from mpqueue._util import linux
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
@@ -61,7 +63,14 @@ class LinesFile:
         self._queue = source.origin_uuid or source.uuid
         self._decrypted_from = source.decrypted_from
         try:
-            if self._has_checkpoint() or has_entries(self._path, partial(offset_in, self._queue)):
+            has_checkpoint = self._has_checkpoint()
+            kind = linux.filesystem(Path(os.path.realpath(self._path)).parent)
+            if kind in ("tmpfs", "ramfs", "devtmpfs") and not self._allow_weak:
+                raise SinkRefused(
+                    f"the file is on {kind}, so a reboot would delete it; choose a path on a disk, "
+                    "or pass --allow-weak"
+                )
+            if has_checkpoint or has_entries(self._path, partial(offset_in, self._queue)):
                 if source.renamed:
                     raise SinkRefused(
                         "the file was written under a different queue name; forward to another "

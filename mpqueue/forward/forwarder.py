@@ -34,7 +34,7 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records
-from mpqueue.forward.sink import RecordRefused, Sink, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
 
 _IDLE_CHECK_S = 5.0
 """Seconds between checks that an idle sink still has its last record. Lost records can be resent
@@ -61,9 +61,9 @@ class Forwarder:
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
             tell whether the sink has lost them. This happens if the sink has a new address or name
-            and no items from this queue, or if the queue has no record of what was sent. "resend"
-            treats the items as lost by the sink, "skip" sends only queued items, and None raises
-            `SinkRefused`.
+            and no items from this queue, if the queue has no record of what was sent, or if a NATS
+            server has restarted and the items are gone. "resend" treats the items as lost by the
+            sink, "skip" sends only queued items, and None raises `SinkRefused`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -84,7 +84,7 @@ class Forwarder:
     """The number of records that were sent again because the sink had lost them."""
     lost: int = 0
     """The number of records that the sink lost and that could not be resent. It includes losses
-    that a previous forwarder found but could not report because it was killed."""
+    that a previous forwarder found, unless its `run()` returned or raised `SinkLost`."""
     lost_is_exact: bool = True
     """False if `lost` may be only an upper bound."""
     missing: int = 0
@@ -94,6 +94,9 @@ class Forwarder:
     loss_events: int = 0
     """The number of times that corrupt data in the queue was skipped."""
 
+    # The exceptions after which the caller reports `lost`. After any other, the next run does.
+    _reported_after: tuple[type[BaseException], ...] = ()
+    _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
     _offset_is_exact = True  # Whether the sink offset is never lower than the sink's last record.
 
@@ -180,13 +183,14 @@ class Forwarder:
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
             dead_before = self._queue.stats().dead_items - self.dead
-            lost_before = self.lost
+            lost_before, reported = self._reported_lost, False
             try:
                 if file.state.unreported:
                     self.lost_is_exact = False
+                    records = count(file.state.unreported, "record")
                     self._warn(
-                        f"{self._sink.name}: the previous forwarder was killed after it found that "
-                        f"the sink had lost up to {count(file.state.unreported, 'record')}"
+                        f"{self._sink.name}: the previous forwarder failed or was killed after it "
+                        f"found that the sink had lost up to {records}"
                     )
                 reconciler = self._reconciler(file)
                 while True:
@@ -194,16 +198,22 @@ class Forwarder:
                         self._connect(reconciler, file, lost_before)
                         sequencer.resume_after(offset_of(ledger.sink))
                         self._pump(feed, reconciler, once, heartbeat, interval)
+                        reported = True
                         return
                     except SinkUnavailable as error:
                         feed.release()
                         self._sink.close()
                         self._pause(error)
                         heartbeat()
+            except BaseException as error:
+                reported = isinstance(error, (SinkLost, *self._reported_after))
+                raise
             finally:
                 self._sink.close()
                 self.lost = lost_before + file.state.unreported
-                file.close(reported=True)
+                if reported:
+                    self._reported_lost = self.lost
+                file.close(reported=reported)
                 feed.release()
                 # Take the count from the queue, to include the items that the queue itself
                 # dead-lettered for exceeding max_attempts.
@@ -281,6 +291,7 @@ class Forwarder:
                     raise SinkUnavailable(
                         "the sink no longer ends with the last record it confirmed"
                     )
+                reconciler.save_receipt()
                 self._note_success()
 
     def _pause(self, error: SinkUnavailable) -> None:

@@ -20,9 +20,13 @@ such removals from data loss:
   message with a hash of the stream's creation time. If the stream has not reached that number, has
   a different message there, or has a different creation time, it was rolled back or recreated.
 
-A receipt cannot reveal a rollback after which other publishers refilled the stream and consumers
-drained it, because nothing in the stream then differs. A stream whose consumers remove messages is
-therefore accepted only if it receives nothing but this queue's subject.
+The stream shows no trace of a rollback after which other publishers refilled it and readers drained
+it. The receipt therefore also has a hash of the server's id, which changes at every restart. If the
+confirmed message is gone from a shared, unreplicated stream and the id has changed, the operator
+must choose whether to resend. The hash is cleared once the same server has removed the message.
+
+Restoring a snapshot into a running server does not change the id. A stream whose consumers remove
+messages is therefore accepted only if it receives nothing but this queue's subject.
 
 The server also acknowledges messages that the stream's settings make it discard, and the settings
 can change at any time. They are therefore checked both before messages are sent and before they are
@@ -61,7 +65,10 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
 _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
-_SEQ_BITS = 48  # The low bits of a receipt, which hold the stream sequence number.
+# From its lowest bit, a receipt holds a stream sequence number and the hashes of the stream's
+# creation time and of the server's id. A hash of 0 is not checked.
+_SEQ_BITS, _CREATED_BITS, _SERVER_BITS = 48, 32, 24
+_SERVER_SHIFT = _SEQ_BITS + _CREATED_BITS
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
@@ -101,6 +108,9 @@ class NatsSubject:
         self._warned = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
+        self._server = 0  # A hash of the connected server's id.
+        self._restart_hides_loss = False  # Whether a rollback at a restart can look like a purge.
+        self._acked: str | None = None
         # The result of _find_consumers() at the last check. It is empty unless the stream has
         # interest retention and allow_weak is not set.
         self._consumers: set[tuple[str, str]] = set()
@@ -123,6 +133,7 @@ class NatsSubject:
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self.receipt, self._offset_read = source.receipt, False
+        self._acked = source.acked
         self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
@@ -195,6 +206,8 @@ class NatsSubject:
         # reconnect, because it would continue a batch after losing some of its messages.
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
+        server_id = self._client._server_info["server_id"]
+        self._server = _native.xxh64(server_id.encode()) >> 64 - _SERVER_BITS or 1
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
@@ -255,6 +268,16 @@ class NatsSubject:
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
+        exposed = bool(shared) and config.num_replicas == 1
+        # In a cluster, the connected server may not be the one that stores the stream.
+        if exposed and has_peers and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the stream {self._stream} has one replica in a cluster and accepts other "
+                "publishers, so messages lost in a rollback could appear to be purged; run nats "
+                f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
+            )
+        # With the settings that allow_weak accepts, every restart would stop the forwarder.
+        self._restart_hides_loss = exposed and not (has_peers or self._readers_remove or limit)
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
@@ -301,7 +324,7 @@ class NatsSubject:
     async def _stream_info(self) -> tuple[Any, int]:
         """Return the stream's description and a non-zero hash of its creation time."""
         response = await self._request("STREAM.INFO")
-        created = _native.xxh64(response["created"].encode()) >> 32 or 1
+        created = _native.xxh64(response["created"].encode()) >> 64 - _CREATED_BITS or 1
         found: Any = api.StreamInfo.from_response(response)
         # Without a leader, a replica responds with its own state, which may be out of date.
         if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
@@ -322,7 +345,7 @@ class NatsSubject:
         }
 
     def _receipt_for(self, seq: int) -> int:
-        return self._created << _SEQ_BITS | seq
+        return self._server << _SERVER_SHIFT | self._created << _SEQ_BITS | seq
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
@@ -348,10 +371,15 @@ class NatsSubject:
             return self._confirmed, self._receipt_for(last.seq)
         end = self._confirmed or _NO_OFFSET
         intact = await self._confirmed_is_intact(last)
+        server, receipt = divmod(self.receipt, 1 << _SERVER_SHIFT)
+        if intact and last is None and server not in (0, self._server):
+            intact = self._trusts_removal_after_restart()
         links, receipts, contiguous = await self._chain(last)
         if intact:
             contiguous = max(contiguous, end)
-            receipts.setdefault(end, self.receipt)
+            # Once the subject is empty, a later rollback has no unread message to remove.
+            server = self._server if last is not None and receipt else 0
+            receipts.setdefault(end, server << _SERVER_SHIFT | receipt)
         # The oldest message that _chain() found names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
@@ -367,6 +395,22 @@ class NatsSubject:
                 "the missing items will be sent again and arrive out of order"
             )
         return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
+
+    def _trusts_removal_after_restart(self) -> bool:
+        """Return whether messages that disappeared around a server restart count as delivered.
+
+        Raise SinkRefused if the operator must decide.
+        """
+        if not self._restart_hides_loss:
+            return True
+        if self._acked is None:
+            raise SinkRefused(
+                f"the server has restarted and the stream {self._stream} has no messages on "
+                f"{self._subject}, so they were either purged or lost in a rollback; nothing was "
+                "sent or acked. Pass --acked skip if the server kept its data, or --acked resend "
+                "to send the acked items again and count those that are no longer stored as lost"
+            )
+        return self._acked == "skip"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
@@ -405,7 +449,7 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        created, seq = divmod(self.receipt, 1 << _SEQ_BITS)
+        created, seq = divmod(self.receipt % (1 << _SERVER_SHIFT), 1 << _SEQ_BITS)
         if seq and (message := await self._message(seq=seq)):
             return message.subject == self._subject and self._offset(message) >= self._confirmed
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an

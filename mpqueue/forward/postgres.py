@@ -17,6 +17,9 @@ A crash empties an unlogged mpq_message but keeps the offsets, which looks as if
 the rows. A forwarder that finds the table unlogged therefore negates `next_seq` for all queues. A
 negated offset is trusted again only if the table is logged and still has a row from that queue.
 
+Creating mpq_message resets every offset in the same transaction, because the offsets describe the
+rows of a table that was dropped.
+
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
 """
@@ -56,6 +59,8 @@ _TABLES = {
     "mpq_message": "queue uuid, epoch bigint, seq bigint, payload bytea NOT NULL, headers json, "
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
+# The condition is false if another forwarder has just created the table.
+_RESET = "UPDATE mpq_source SET epoch = 0, next_seq = 0 WHERE to_regclass('mpq_message') IS NULL"
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _PLAIN = (
@@ -81,7 +86,8 @@ _UNLOGGED = (
 )
 _FOUND_UNLOGGED, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
 _VERIFY = (
-    f"DO $$ BEGIN IF EXISTS ({_UNLOGGED}) THEN "
+    # Deferred triggers must run before the rows are counted.
+    f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; IF EXISTS ({_UNLOGGED}) THEN "
     f"RAISE 'a table is unlogged' USING ERRCODE = '{_FOUND_UNLOGGED}'; END IF; "
     "IF (SELECT count(*) FROM mpq_message WHERE queue = '%b' "
     "AND epoch = %d AND seq BETWEEN %d AND %d) < %d THEN "
@@ -167,9 +173,11 @@ class PostgresTables:
                 )
             for table, columns in _TABLES.items():
                 if self._options.create:
+                    reset = [_RESET] if table == "mpq_message" else []
+                    create = f"CREATE TABLE IF NOT EXISTS {table} ({columns})"
                     # last_offset() decides whether an existing unlogged table is acceptable.
                     with suppress(WeakDurability):
-                        database.create(table, f"CREATE TABLE IF NOT EXISTS {table} ({columns})")
+                        database.create(table, *reset, create)
             self._queue = self._claim(source)
             self._check_access()
 

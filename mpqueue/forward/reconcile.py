@@ -141,10 +141,15 @@ class Reconciler:
         """
         state, saved = self._destination()
 
+        verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
+
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
             inherited = state._replace(epoch=epoch, seq=seq, receipt=base.receipt)
-            return position_of(self._open(base.uuid, inherited))
+            position = position_of(self._open(base.uuid, inherited))
+            if position == base.position:
+                verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
+            return position
 
         bases, gaps = check_bases(saved, offset_under)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -166,6 +171,7 @@ class Reconciler:
                     "is corrupt)"
                 )
                 unrecorded = resolved
+        bases = tuple(verified.get(base, base) for base in bases)
         return Probe(state, bases, last, gaps, unrecorded)
 
     def _destination(self) -> tuple[State, Bases]:
@@ -265,6 +271,13 @@ class Reconciler:
         """Return whether a sink offset is the one that the ledger expects."""
         return (position_of(last) or end_of(self._file.bases)) == self.ledger.sink
 
+    def save_receipt(self) -> None:
+        """Save the sink's receipt if it has changed. The sink offset must be current."""
+        file = self._file
+        receipt = getattr(self._sink, "receipt", 0)
+        if receipt and receipt != file.state.receipt:
+            file.save(file.state._replace(receipt=receipt))
+
     def _open(self, uuid: str, state: State) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset."""
         queue = self._queue
@@ -272,7 +285,7 @@ class Reconciler:
         host = socket.gethostname()
         source = Source(
             uuid, state.name, host, state.offset, queue._files_uuid, state.receipt, renamed
-        )
+        )._replace(acked=self._acked)
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         descriptors.reserve_standard_streams()

@@ -55,6 +55,9 @@ class Source(NamedTuple):
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
+    acked: str | None = None
+    """The operator's choice if the sink cannot tell whether it has lost the confirmed record:
+    "resend" to treat it as lost, "skip" to treat it as delivered, or None to refuse."""
 
 
 class Records:

@@ -75,6 +75,13 @@ class State(NamedTuple):
     running: int = UNSAVED
     size: int = 0
 
+    def pack(self) -> bytes:
+        """Return the encoded header. It omits a `since` of 0, so that the largest values fit."""
+        fields = self._asdict()
+        if not self.since:
+            del fields["since"]
+        return sector_record.pack(fields)
+
     @property
     def offered(self) -> Offset:
         """The highest offset that may have been sent without being recorded in the ledger."""

@@ -72,8 +72,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--acked",
         choices=("resend", "skip"),
-        help="what to do with acked items if the sink is new or the record of sent items is "
-        "missing (default: stop)",
+        help="what to do with acked items if the forwarder cannot tell whether the sink has lost "
+        "them (default: stop)",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
@@ -151,11 +151,12 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         notifier.heartbeat(f"{forwarder.sent} sent")
 
     failed, stopped = True, False
+    forwarder._reported_after = (exit_codes.Terminated,)
     try:
         forwarder.run(once=once, heartbeat=alive, interval=notifier.interval)
         failed = False
     except exit_codes.Terminated:
-        if once:  # With --once, status 0 must mean that every ready item was sent.
+        if once and not forwarder.lost:  # Status 0 must mean that every ready item was sent.
             raise
         failed, stopped = False, True
     finally:

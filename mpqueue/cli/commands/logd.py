@@ -93,6 +93,7 @@ def run(args: argparse.Namespace) -> int:
             on_warning=output.report,
         )
         writer = LogWriter(queue, file, line, batch=BATCH, wait=args.wait, on_warning=output.report)
+        writer._reported_after = (exit_codes.Terminated,)
         try:
             writer.run(once=args.until_empty, heartbeat=alive, interval=notifier.interval)
         except BlockingIOError as error:

@@ -173,6 +173,7 @@ class World:
             assert strict and not (self.retained and self.exact)
         except mpqueue.Full:
             self.exact = False
+            return False  # The next run reports any loss.
         assert not self.exact or not any("at most" in text for text in warnings)
         self.lost += forwarder.lost
         self.exactly_lost += forwarder.lost * forwarder.lost_is_exact
@@ -507,6 +508,25 @@ def test_a_loss_with_nothing_to_resend_is_counted_once(step: int) -> None:
         assert world.forward({step: "kill"}) == bool(step)
         world.verify()
         assert world.lost == 3
+
+
+def test_a_loss_stays_unreported_if_the_run_fails() -> None:
+    def fail() -> None:
+        raise SinkRefused("closed")
+
+    with simulation({}) as world:
+        world.put(["now"] * 3, 10)
+        world.settle()
+        world.reboot()
+        world.roll_back(1000)
+        failing = Forwarder(world.queue, world.broker, on_warning=lambda text: None)
+        for _ in range(2):
+            with pytest.raises(SinkRefused):
+                failing.run(once=True, heartbeat=fail)
+            assert failing.lost == 3
+        for _ in range(2):
+            world.settle()
+            assert world.lost == 3
 
 
 @pytest.mark.parametrize("kept", ["none", "header", "journal"])

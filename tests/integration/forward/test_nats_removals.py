@@ -78,6 +78,52 @@ def test_rollback_of_a_trimmed_stream_causes_a_resend(
     assert bodies(nats, q) == [b"1", b"2"]
 
 
+@pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
+def test_rollback_of_a_stream_that_others_refilled_and_purged_requires_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, choice: str, resent: int
+) -> None:
+    create_stream(nats)
+    nats.snapshot()
+    open_queue().put_many([b"1", b"2"])
+    forward_once(nats.url)
+    nats.roll_back()
+    create_stream(nats, 3)
+    nats.call(lambda js: js.purge_stream("mpq"))
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert f"{resent} resent, 0 lost" in forward_once(nats.url, "--acked", choice)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
+@pytest.mark.parametrize("seen", ["on connecting", "while idle", "by a backup"])
+def test_restart_after_a_purge_that_the_forwarder_saw_is_not_ambiguous(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    seen: str,
+) -> None:
+    def purge() -> None:
+        nats.call(lambda js: js.purge_stream("mpq"))
+
+    q = open_queue()
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    path = tmp_path / "copy" if seen == "by a backup" else q.path
+    if seen == "by a backup":
+        mpqueue.backup(q.path, path)
+    if seen == "while idle":
+        monkeypatch.setattr("mpqueue.forward.forwarder._IDLE_CHECK_S", 0)
+        steps = iter([purge, q.seal])
+        Forwarder(q, open_sink(nats.url)).run(heartbeat=lambda: next(steps)())
+    else:
+        purge()
+        forward_once(nats.url, path=path)
+    nats.kill()
+    nats.start()
+    assert "0 resent, 0 lost" in forward_once(nats.url, path=path)
+
+
 def test_recreating_the_stream_while_connected_causes_a_resend(
     nats: Nats, open_queue: OpenQueue
 ) -> None:

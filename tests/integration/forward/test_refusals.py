@@ -257,7 +257,7 @@ def test_incompatible_postgres_table_is_refused(
     with postgres.client() as client:
         client.execute("CREATE SCHEMA other CREATE TABLE mpq_source (a int)")
     url = postgres.url + "&options=-csearch_path%3Dother"
-    assert 'column "queue"' in forward_once(url, "--create", code=7)
+    assert 'column "epoch"' in forward_once(url, "--create", code=7)
 
 
 def test_unreachable_nats_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
@@ -424,6 +424,38 @@ def test_trigger_that_discards_rows_is_refused(schema: Schema, forward_once: For
     assert "a trigger discards rows" in forward_once(url, code=7)
     assert (len(q), client.execute("SELECT 1 FROM mpq_message").rowcount) == (3, 0)
     assert "keeps rows out of mpq_message (1 so far)" in forward_once(url, "--allow-weak")
+
+
+def test_recreating_the_message_table_causes_a_resend_for_every_queue(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    client.execute("DROP TABLE mpq_message")
+    mpqueue.Queue(tmp_path / "other").close()
+    forward_once(url, "--create", path=tmp_path / "other")
+    assert "1 resent" in forward_once(url)
+    assert "0 resent" in forward_once(url, "--create")
+
+
+def test_deferred_trigger_that_deletes_rows_is_refused(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    rule = trigger("DELETE FROM mpq_message; RETURN NULL", "ROW")
+    rule = rule.replace("TRIGGER no BEFORE", "CONSTRAINT TRIGGER no AFTER")
+    client.execute(rule.replace("FOR EACH", "INITIALLY DEFERRED FOR EACH"))
+    q.put(b"1")
+    assert "a trigger discards rows" in forward_once(url, code=7)
+    assert len(q) == 1
+
+
+def test_file_on_tmpfs_is_refused(q: mpqueue.Queue, capfd: pytest.CaptureFixture[str]) -> None:
+    check = ["forward", q.path, f"file:/dev/shm/{q.uuid}", "--check"]
+    assert main(check) == 7
+    assert "on tmpfs" in capfd.readouterr().err
+    assert main([*check, "--allow-weak"]) == 0
 
 
 @pytest.mark.parametrize(

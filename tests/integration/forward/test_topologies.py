@@ -260,4 +260,6 @@ def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
         cluster.ask(first, lambda js: js.add_stream(name="single", subjects=["mpq.>"]))
         login = f"nats://me:{PASSWORD}@"
         url = f"{login}{CLOSED},{login}{hosts([second])}"
-        assert "--replicas 3" in forward_once(url, "--name", "other", "--acked=skip", *RETRY)
+        options = "--name", "other", "--acked=skip", *RETRY
+        assert "has one replica in a cluster" in forward_once(url, *options, code=7)
+        assert "--replicas 3" in forward_once(url, *options, "--allow-weak")
