@@ -74,6 +74,8 @@ def _is_work(value: Any, kind: type) -> bool:
         return value.poll() is None
     if issubclass(kind, Thread | BaseProcess):
         return bool(value.is_alive())
+    if issubclass(kind, Warning):
+        return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)
 
 

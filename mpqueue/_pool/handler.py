@@ -119,9 +119,8 @@ def _run_jobs(
             if stray_errors.errors:
                 raise stray_errors.errors[0]
             files.flush()
-            # Searching the heap for compressed files is slow, so do it only once. Do it after the
-            # first job, because the handler may open its file on first use.
-            if first and (path := output.compressed_file()):
+            # Searching the heap for compressed files is slow, so do it only after a new file.
+            if (first or files.left_open) and (path := output.compressed_file()):
                 end.send(Report("compressing", cause=path))
             first = False
         except BaseException as error:

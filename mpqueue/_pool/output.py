@@ -114,6 +114,8 @@ class OpenFiles:
         self._files = inherited + output_files()
         self._new: Files = []
         self._lost: list[OSError] = []
+        self.left_open = False
+        """Whether the job before the last flush() opened a binary file and left it open."""
         for reference in self._files:
             self._watch(reference())
         builtins.open = io.open = _RecordingOpen(self._record)
@@ -156,11 +158,13 @@ class OpenFiles:
 
     def flush(self) -> None:
         """Flush stdout and the files. Raise OSError if any output of the job was not written."""
+        self.left_open = False
         if self._new:
             self._files = [each for each in self._files if _needs_flush(each())]
             while self._new:
                 if _needs_flush((reference := self._new.pop())()):
                     self._files.append(reference)
+                    self.left_open |= type(reference()) in _BUFFERED
         opened: list[Any] = [sys.stdout, *[reference() for reference in self._files]]
         for file in opened:
             try:

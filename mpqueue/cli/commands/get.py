@@ -183,9 +183,14 @@ class _ItemWriter:
             if self._durable:
                 # Sync the output first, or a power cut could lose items that are already acked.
                 output.sync_stdout()
-        except BaseException:
+        except BaseException as failure:
             if not self._reader.exists:
                 written.clear()
+            if isinstance(failure, OSError) and output.stdout_is_file():
+                output.report(
+                    "the output file may end with part of an item that is still queued; remove "
+                    "that part before appending to the file"
+                )
             raise
         finally:
             self._consumer.ack_many(written)

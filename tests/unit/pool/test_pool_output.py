@@ -180,3 +180,16 @@ def test_a_job_fails_if_a_file_that_it_did_not_close_cannot_be_written(
     failures = {letter.body: f"{letter.reason} {letter.last_failure}" for letter in q.dead}
     assert failures.keys() == {b"0", b"1"}
     assert "did not close" in failures[b"0"]
+
+
+@FORK
+def test_a_crash_with_a_compressed_file_from_a_later_job_is_unclean(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    def handle(value: bytes) -> None:
+        if value == b"1":
+            kept.append(gzip.open(tmp_path / "late.gz", "wt"))
+        elif value == b"2":
+            os._exit(1)
+
+    assert work(open_queue(), handle, 3).unclean_exits == 1
