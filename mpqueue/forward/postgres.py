@@ -20,6 +20,9 @@ negated offset is trusted again only if the table is logged and still has a row 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
 
+Replacing mpq_message has the same effect. The sink's receipt is therefore the table's OID. If that
+changes and the new table has no row from this queue, the operator decides whether to resend.
+
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
 """
@@ -60,7 +63,8 @@ _TABLES = {
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
 # The condition is false if another forwarder has just created the table.
-_RESET = "UPDATE mpq_source SET epoch = 0, next_seq = 0 WHERE to_regclass('mpq_message') IS NULL"
+_RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
+_RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _PLAIN = (
@@ -146,13 +150,15 @@ class PostgresTables:
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
+        self.receipt = 0
+        self._acked: str | None = None
         self._plain = False  # Whether _PLAIN was true at the last check.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
-        self._source_name = source.name
+        self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         with self._errors(hidden=self._server_options):
             self._session = psycopg.connect(
                 self._url,
@@ -223,6 +229,24 @@ class PostgresTables:
             )
         execute("UPDATE mpq_source SET next_seq = abs(next_seq) WHERE queue = %s", key)
 
+    def _table_was_replaced(self) -> bool:
+        """Update the receipt, and return whether mpq_message is a new table without our rows."""
+        execute, previous = self._session.execute, self.receipt
+        self.receipt = execute("SELECT 'mpq_message'::regclass::oid").fetchone()[0]
+        if previous <= 0 or previous == self.receipt or self._options.allow_weak:
+            return False
+        query = "SELECT 1 FROM mpq_message WHERE queue = %s LIMIT 1"
+        return not execute(query, [self._queue]).rowcount
+
+    def _must_resend(self) -> bool:
+        if self._acked is None:
+            raise SinkRefused(
+                "mpq_message was replaced by a table that has no rows from this queue, so unread "
+                "rows may have been lost. Pass --acked resend to send the acked items again, or "
+                "--acked skip if all rows had been processed"
+            )
+        return self._acked == "resend"
+
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""
         execute = self._session.execute
@@ -246,6 +270,9 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             if next_seq < 0:
                 self._restore_offset()
+            if self._table_was_replaced() and epoch and self._must_resend():
+                self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
+                epoch = next_seq = 0
         self._offset = epoch, abs(next_seq)
         return (epoch, abs(next_seq) - 1) if epoch else None
 
@@ -321,7 +348,9 @@ class PostgresTables:
         The statement `verify` runs last, and rolls everything back if it fails.
         """
         key, name = self._queue.hex.encode(), self._quoted
-        condition = _PLAIN if self._plain else b"true"
+        condition = b"'mpq_message'::regclass::oid = %d" % self.receipt
+        if self._plain:
+            condition += b" AND " + _PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
         copy = Copy(self._session.pgconn, move + _COPY + verify)
         first = _BEGIN + self._rows(batch[:_CHUNK])
