@@ -29,6 +29,7 @@ again, with one exception: if F was replaced by an older copy or lost its end, P
 entries contain their positions, P becomes that of the last entry of F. Otherwise, such a file is
 recognized by having the same first line and fewer lines, and the caller computes the new P. The
 same check is applied to the previous F after a rotation, if that file is still open or named F.N.
+F.N is recognized by its inode or, if F was copied or replaced, by its first line.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import stat
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -303,8 +305,9 @@ class RotatingFile:
         self._size += len(data)
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
         self._position = last
+        if self._size == len(data):
+            self._head = _hash_head(self._fd)
         if self._rewind is not None and (self._lines or self._size == len(data)):
-            self._head = self._head if self._lines else _hash_head(self._fd)
             self._lines += data.count(b"\n")
         self._write_checkpoint()
 
@@ -349,6 +352,7 @@ class RotatingFile:
         if named is None or named.st_ino != self._inode:
             self._open()
         elif named.st_size != self._size:
+            self._check_rotated_copy()
             self._adopt(named.st_size, same_inode=True)
         else:
             return
@@ -361,6 +365,7 @@ class RotatingFile:
             self._check_previous_file()
         else:
             model = descriptors.stat_first(f"{self.path}.1", f"{self.path}.mark")
+        self._check_rotated_copy()
         flags = os.O_RDWR | os.O_APPEND | os.O_CLOEXEC
         fd = descriptors.open_or_create(self.path, flags, model, self._mode)
         if self._file is not None:
@@ -379,9 +384,35 @@ class RotatingFile:
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(found, os.stat(self.path)):
                 return  # The file was not rotated, so _adopt() checks it.
-        if self._rewind is not None and _hash_head(self._fd) == self._head:
-            self._count_lines(found.st_size, False, self._rewind)
-        self._move_back_to_last_entry(found.st_size)
+        self._check_end(self._fd)
+
+    def _check_rotated_copy(self) -> None:
+        """Move `position` back if an incomplete copy of the file was rotated in its place."""
+        if not self._head or (self._file is not None and self._is_original(self._file)):
+            return
+        for name in self._names():
+            try:
+                fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            except (FileNotFoundError, PermissionError):
+                continue
+            with descriptors.closing(fd):
+                if stat.S_ISREG(os.fstat(fd).st_mode) and _hash_head(fd) == self._head:
+                    if name != self.path:  # _adopt() checks the current file.
+                        self._check_end(fd)
+                    return
+
+    def _is_original(self, file: descriptors.Descriptor) -> bool:
+        """Return whether an open file still has a name and the recorded first line."""
+        if file.closed or not os.fstat(file.fileno()).st_nlink:
+            return False
+        return _hash_head(file.fileno()) == self._head
+
+    def _check_end(self, fd: int) -> None:
+        """Move `position` back if a rotated file lacks the last entries."""
+        size = os.fstat(fd).st_size
+        if self._rewind is not None and _hash_head(fd) == self._head:
+            self._count_lines(fd, size, False, self._rewind)
+        self._move_back_to_last_entry(fd, size)
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
@@ -389,32 +420,33 @@ class RotatingFile:
         If the file has lost its last entries, move `position` back.
         """
         if self._rewind is not None:
-            self._count_lines(size, same_inode, self._rewind)
+            self._count_lines(self._fd, size, same_inode, self._rewind)
         self._size = size
         self._tail = _bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
             self._size += 1
             if self._rewind is not None:
-                self._lines, self._head = self._lines + 1, _hash_head(self._fd)
+                self._lines += 1
             self._tail = (self._tail + b"\n")[-_TAIL:]
+        self._head = _hash_head(self._fd) if size else 0
         self._flush(self._fd)
-        self._move_back_to_last_entry(self._size)
+        self._move_back_to_last_entry(self._fd, self._size)
 
-    def _move_back_to_last_entry(self, size: int) -> None:
+    def _move_back_to_last_entry(self, fd: int, size: int) -> None:
         if self._position_of is not None and self.position is not None:
-            last = _last_position(self._fd, size, self._position_of)
+            last = _last_position(fd, size, self._position_of)
             self._position = min(self._position, last or self._position)
 
     def _count_lines(
-        self, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
+        self, fd: int, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
     ) -> None:
         """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
-        intact = same_inode and self._lines and _bytes_before(self._fd, self._size) == self._tail
+        intact = same_inode and self._lines and _bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, _CHUNK):
-            lines += os.pread(self._fd, min(_CHUNK, size - at), at).count(b"\n")
-        head = _hash_head(self._fd)
+            lines += os.pread(fd, min(_CHUNK, size - at), at).count(b"\n")
+        head = _hash_head(fd)
         if head == self._head and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
             self._position = rewind(self._position, lost)
@@ -446,8 +478,9 @@ class RotatingFile:
             self._turn = saved.turn
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
+            self._head = saved.head
             if self._rewind is not None:
-                self._lines, self._head = saved.lines, saved.head
+                self._lines = saved.lines
             self._find_interrupted_batch(saved)
             self._resuming &= queue == self._queue
         if not self._resuming:
@@ -488,14 +521,18 @@ class RotatingFile:
                 # is not flushed, so a power cut may have undone it.
                 self._resuming = saved.appending or rebooted
 
-    def _find_inode(self, inode: int) -> str | None:
-        """Return the path of the current or rotated file that has this inode, or None."""
+    def _names(self) -> list[str]:
+        """Return the paths of the current file and the rotated files, newest first."""
         names = [self.path]
         prefix = os.path.basename(self.path) + "."
         for name in os.listdir(os.path.dirname(self.path)):
             if name.startswith(prefix) and name[len(prefix) :].isdigit():
                 names.append(os.path.join(os.path.dirname(self.path), name))
-        for name in names:
+        return sorted(names, key=lambda name: (len(name), name))
+
+    def _find_inode(self, inode: int) -> str | None:
+        """Return the path of the current or rotated file that has this inode, or None."""
+        for name in self._names():
             with contextlib.suppress(FileNotFoundError):
                 if os.stat(name).st_ino == inode:
                     return name

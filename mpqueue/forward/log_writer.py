@@ -4,7 +4,8 @@ It keeps its ledger in the file `logd`, so it and `mpqueue forward` are ordinary
 other. It never refuses a file, because a repeated line is harmless compared with a stopped log.
 
 I1  The ledger contains only the records at the end of the current log. If it does not explain the
-    position in the file's checkpoint, it is cleared, and every queued item is written.
+    position in the file's checkpoint, it is cleared, and every queued item is written. It is kept
+    if the same log's checkpoint has no position, because the log has then lost every record.
 I2  If the file has lost N lines, its position moves back over the last N records in the ledger,
     which the forwarder then rewrites or counts as lost. Lines that these records do not account
     for are counted as lost.
@@ -167,13 +168,15 @@ class LogWriter(Forwarder):
         if file.state.origin < origin:  # The original queue may not have written these records.
             file.apply(Change(ledger.confirmed, ledger.end))
         recorded = ledger.kind_at(position) is not None
+        inherited = any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
+        same_log = file.state.sink == address and (inherited or uuid == self._queue.uuid)
         if uuid == self._queue.uuid:
             # If the file has lost every record in the ledger, its position is just before them.
             rewound = file.state.sink == address and ledger.kind_at(position + 1) is not None
             explained = recorded or rewound
         else:
-            inherited = any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
             explained = inherited and recorded and position <= ledger.confirmed
+        explained |= same_log and position == 0 < ledger.confirmed
         if not explained:
             rejected = file.state.rejected
             self._clear_ledger()

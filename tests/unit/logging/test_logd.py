@@ -506,6 +506,22 @@ def test_lost_lines_that_are_not_in_the_ledger_are_counted(
     assert _write(spool, file, "") == exit_codes.OK
 
 
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_log_restored_to_an_empty_snapshot_is_rewritten(
+    spool: Path, tmp_path: Path, restored: bool
+) -> None:
+    logs = tmp_path / "logs"
+    logs.mkdir()
+    _write(spool, logs / "out", "")
+    shutil.copytree(logs, tmp_path / "old")
+    _write(spool, logs / "out", "01")
+    shutil.copytree(tmp_path / "old", logs, dirs_exist_ok=True)
+    if restored:
+        spool = Path(mpqueue.backup(spool, tmp_path / "backup").path)
+    assert _write(spool, logs / "out", "2") == exit_codes.OK
+    assert list(_lines(logs / "out")) == list("012")
+
+
 def test_an_unfinished_rewrite_is_counted_after_a_switch(spool: Path, tmp_path: Path) -> None:
     _write(spool, tmp_path / "out", "012")
     os.truncate(tmp_path / "out", 2)

@@ -372,3 +372,29 @@ def test_new_files_keep_the_mode_and_owner(tmp_path: Path, moved: str) -> None:
             path.rename(tmp_path / f"moved-{number}")
     found = {(each.st_mode, each.st_uid, each.st_gid) for each in map(os.stat, tmp_path.iterdir())}
     assert found == {(before.st_mode, before.st_uid, before.st_gid)}
+
+
+@pytest.mark.parametrize("alive", [True, False], ids=["while open", "between runs"])
+@pytest.mark.parametrize("copytruncate", [True, False])
+@pytest.mark.parametrize("kept", [1, 3], ids=["older copy", "complete copy"])
+@pytest.mark.parametrize("method", ["position_of", "rewind"])
+def test_a_rotated_copy_is_recognized_by_its_first_line(
+    tmp_path: Path, method: str, kept: int, copytruncate: bool, alive: bool
+) -> None:
+    methods = {
+        "position_of": lambda line: (1, int(line)) if line else None,
+        "rewind": lambda last, lines: (1, last[1] - lines),
+    }
+    path, options = tmp_path / "out", {method: methods[method]}
+    file = _open(path, **options)
+    file.write(((1, number), b"%d\n" % number) for number in (1, 2, 3))
+    (tmp_path / "out.1").write_bytes(path.read_bytes()[: 2 * kept])
+    if not copytruncate:
+        path.unlink()
+    path.write_bytes(b"")
+    if not alive:
+        file.close()
+        file = _open(path, **options)
+    with file:
+        file.refresh()
+        assert file.position == (1, kept)
