@@ -22,7 +22,7 @@ such removals from data loss:
 
 The stream shows no trace of a rollback after which other publishers refilled it and readers drained
 it. The receipt therefore also has a hash of the server's id, which changes at every restart. If the
-confirmed message is gone from a shared, unreplicated stream and the id has changed, the operator
+confirmed message is gone from an unreplicated stream and the id has changed, the operator
 must choose whether to resend. The hash is cleared once the same server has removed the message.
 
 Restoring a snapshot into a running server does not change the id. A stream whose consumers remove
@@ -276,8 +276,10 @@ class NatsSubject:
                 "publishers, so messages lost in a rollback could appear to be purged; run nats "
                 f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
             )
-        # With the settings that allow_weak accepts, every restart would stop the forwarder.
-        self._restart_hides_loss = exposed and not (has_peers or self._readers_remove or limit)
+        # A server can lose messages but keep its sequence counter, so even a stream that is not
+        # shared can hide a loss. allow_weak accepts that risk if messages are removed routinely.
+        routine = self._options.allow_weak and (self._readers_remove or limit)
+        self._restart_hides_loss = config.num_replicas == 1 and not (has_peers or routine)
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:

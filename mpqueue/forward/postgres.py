@@ -21,7 +21,7 @@ Creating mpq_message resets every offset in the same transaction, because the of
 rows of a table that was dropped.
 
 Replacing mpq_message has the same effect. The sink's receipt is therefore the table's OID. If that
-changes and the new table has no row from this queue, the operator decides whether to resend.
+changes and the new table lacks this queue's last row, the operator decides whether to resend.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -229,19 +229,19 @@ class PostgresTables:
             )
         execute("UPDATE mpq_source SET next_seq = abs(next_seq) WHERE queue = %s", key)
 
-    def _table_was_replaced(self) -> bool:
-        """Update the receipt, and return whether mpq_message is a new table without our rows."""
+    def _table_was_replaced(self, epoch: int, seq: int) -> bool:
+        """Update the receipt, and return whether mpq_message is a new table without this row."""
         execute, previous = self._session.execute, self.receipt
         self.receipt = execute("SELECT 'mpq_message'::regclass::oid").fetchone()[0]
         if previous <= 0 or previous == self.receipt or self._options.allow_weak:
             return False
-        query = "SELECT 1 FROM mpq_message WHERE queue = %s LIMIT 1"
-        return not execute(query, [self._queue]).rowcount
+        query = "SELECT 1 FROM mpq_message WHERE queue = %s AND epoch = %s AND seq = %s"
+        return not execute(query, [self._queue, epoch, seq]).rowcount
 
     def _must_resend(self) -> bool:
         if self._acked is None:
             raise SinkRefused(
-                "mpq_message was replaced by a table that has no rows from this queue, so unread "
+                "mpq_message was replaced by a table that lacks this queue's last row, so unread "
                 "rows may have been lost. Pass --acked resend to send the acked items again, or "
                 "--acked skip if all rows had been processed"
             )
@@ -270,7 +270,7 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             if next_seq < 0:
                 self._restore_offset()
-            if self._table_was_replaced() and epoch and self._must_resend():
+            if self._table_was_replaced(epoch, abs(next_seq) - 1) and epoch and self._must_resend():
                 self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
                 epoch = next_seq = 0
         self._offset = epoch, abs(next_seq)

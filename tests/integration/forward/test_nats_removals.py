@@ -94,6 +94,19 @@ def test_rollback_of_a_stream_that_others_refilled_and_purged_requires_a_choice(
     assert "0 resent, 0 lost" in forward_once(nats.url)
 
 
+def test_unseen_removal_from_a_dedicated_stream_at_a_restart_requires_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=[f"mpq.spool.{q.uuid}"]))
+    q.put(b"1")
+    forward_once(nats.url)
+    nats.call(lambda js: js.purge_stream("mpq"))  # A crash can also keep only the counter.
+    nats.kill()
+    nats.start()
+    assert "--acked resend" in forward_once(nats.url, code=7)
+
+
 @pytest.mark.parametrize("seen", ["on connecting", "while idle", "by a backup"])
 def test_restart_after_a_purge_that_the_forwarder_saw_is_not_ambiguous(
     nats: Nats,
