@@ -278,6 +278,7 @@ class Forwarder:
                 self._warn(str(error))
                 continue
             if batch is not None:
+                reconciler.verify_bases()
                 self._deliver(feed, reconciler, batch)
                 continue
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
@@ -287,6 +288,7 @@ class Forwarder:
                 return
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
+                reconciler.verify_bases()
                 if not reconciler.is_current(self._sink.last_offset()):
                     raise SinkUnavailable(
                         "the sink no longer ends with the last record it confirmed"

@@ -45,7 +45,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import Sink, SinkLost, SinkRefused
+from mpqueue.forward.sink import Sink, SinkLost, SinkRefused, SinkUnavailable
 from mpqueue.reader.forward_file import State
 
 _LOOKAHEAD = 1 << 16
@@ -155,7 +155,17 @@ class Reconciler:
         has_sent = position_of(state.offset) > end_of(saved)
         last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
         if last is not None:
-            self._validate(last, explained=self._explains(last, state))
+            explained = self._explains(last, state)
+            self._validate(last, explained)
+            if has_sent and not explained and last[0] > state.epoch and self._acked != "skip":
+                # A copy of the queue may have moved the sink offset past records that were lost.
+                raise SinkRefused(
+                    f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
+                    "in the ledger, so a copy of this queue may have used the sink and hidden a "
+                    "loss; nothing was sent or acked. Forward with --acked resend under another "
+                    "--name, or to another file for a file sink. If the sink has all acked items, "
+                    "pass --acked skip instead"
+                )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
                 # The sink has records that were skipped, so it is a sink that this queue used
                 # earlier. The decision to skip them no longer applies.
@@ -196,12 +206,18 @@ class Reconciler:
         if (before.sink, before.name) == (address, name):
             return state, bases
 
-        # Receipts and the decision to skip items are valid only for the previous destination.
-        state = state._replace(receipt=-1)
-        bases = tuple(base._replace(receipt=-1) for base in _without_skips(bases))
-        for uuid in (self._queue.uuid, *(base.uuid for base in bases)):
-            if self._open(uuid, _unconfirmed(state)) is not None:
-                return state, bases
+        # The decision to skip items is valid only for the previous destination. So is a receipt,
+        # unless the sink offset includes its record. The address then leads to the same sink or to
+        # a copy of it, and the sink needs the receipt to detect a loss.
+        sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
+        found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
+        *inherited, own = (
+            each if before.name == name and stored >= each.position else each._replace(receipt=-1)
+            for each, stored in zip(sources, found, strict=True)
+        )
+        state, bases = state._replace(receipt=own.receipt), tuple(inherited)
+        if any(found):
+            return state, bases
         self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
@@ -270,6 +286,23 @@ class Reconciler:
     def is_current(self, last: Offset | None) -> bool:
         """Return whether a sink offset is the one that the ledger expects."""
         return (position_of(last) or end_of(self._file.bases)) == self.ledger.sink
+
+    def verify_bases(self) -> None:
+        """Check the bases again if the sink has no record under this queue's UUID yet.
+
+        Until it has one, neither the sink offset nor a write reveals that the sink has lost data.
+
+        Raises:
+            SinkUnavailable: The sink has changed. The next connection resends what it has lost.
+        """
+        file = self._file
+        if file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases):
+            found = self.probe()
+            if found.gaps or not self.is_current(found.last):
+                raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
+            if found.bases != file.bases:  # A receipt has changed.
+                file.rebase(found.bases)
+                file.save(file.state)
 
     def save_receipt(self) -> None:
         """Save the sink's receipt if it has changed. The sink offset must be current."""

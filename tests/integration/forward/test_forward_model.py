@@ -510,6 +510,56 @@ def test_a_loss_with_nothing_to_resend_is_counted_once(step: int) -> None:
         assert world.lost == 3
 
 
+@pytest.mark.parametrize("idle", [True, False], ids=["idle", "before the first write"])
+def test_a_running_restored_queue_resends_what_the_original_sent(idle: bool) -> None:
+    def lose_everything() -> None:
+        if not world.broker.removed:
+            world.lineage[0].clear()
+            world.broker.removed.update(world.accepted)
+            world.put([] if idle else ["now"], 10)
+        if next(beats) == 2:
+            world.queue.seal()
+
+    beats = itertools.count()
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 5, 10)
+        world.settle()
+        world.restore([], 0)
+        forwarder = Forwarder(world.queue, world.broker, on_warning=lambda text: None)
+        with mock.patch("mpqueue.forward.forwarder._IDLE_CHECK_S", 0 if idle else 5):
+            forwarder.run(once=not idle, heartbeat=lose_everything)
+        assert [record.body for record in world.broker.stream] == world.accepted
+
+
+def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy() -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 8, 10)
+        world.settle()
+        world.roll_back(3)
+        epoch, seq = world.broker.stream[-1].offset
+        world.broker.stream.append(Record((epoch + 1, seq + 1), b"copy", {}, 0))
+        for _ in range(3):
+            for acked in (None, "resend"):
+                with pytest.raises(SinkRefused, match="a copy of this queue"):
+                    Forwarder(world.queue, world.broker, acked=acked).run(once=True)
+            world.reboot()
+        Forwarder(world.queue, world.broker, name="other", acked="resend").run(once=True)
+        assert [record.body for record in world.broker.stream] == world.accepted
+
+
+@pytest.mark.parametrize(("records", "receipt"), [(0, 7), (1, -1)], ids=["same sink", "behind"])
+def test_a_new_address_keeps_the_receipt_of_a_stored_record(records: int, receipt: int) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.broker.receipt = 7  # type: ignore[attr-defined]
+        world.put(["now"] * 3, 10)
+        world.settle()
+        with mock.patch.object(world.broker, "open", wraps=world.broker.open) as opened:
+            world.roll_back(records)
+            world.broker.name += "x"
+            world.settle()
+        assert opened.call_args.args[0].receipt == receipt
+
+
 def test_a_loss_stays_unreported_if_the_run_fails() -> None:
     def fail() -> None:
         raise SinkRefused("closed")
