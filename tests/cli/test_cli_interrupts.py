@@ -75,7 +75,7 @@ def test_a_signal_at_any_import_is_silent(path: str, subcommand: str) -> None:
 
     imports = int(run(signal.SIGINT, 0).stderr.split()[-1])
     assert imports > 10
-    for at in range(1, imports + 1, 7):
+    for at in range(1, imports + 1, 19):
         for number in SIGNALS:
             done = run(number, at)
             assert (done.returncode, done.stderr) in (

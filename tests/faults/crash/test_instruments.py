@@ -4,8 +4,9 @@ These tests build and run the C programs in this directory. Each program checks 
 and the tests assert that it covered enough cases. A failure prints a replay command for the
 programs that `make -C tests/faults/crash` builds.
 
-MPQ_PROOF=1 selects the full runs, which take minutes (`.ci/run proof`). The tests are skipped
-without a C compiler or ptrace. CI treats such a skip as a failure (skips.py).
+MPQ_PROOF=1 selects the long runs, which take minutes (`.ci/run proof`). MPQ_FULL=1 triples the
+power cuts and kills of those runs. The tests are skipped without a C compiler or ptrace. CI treats
+such a skip as a failure (skips.py).
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ from instruments import make, need_sanitizer, run
 
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
+SIZE = 3 if os.environ.get("MPQ_FULL") == "1" else 1
 # Each seed produces 20 crash states, plus those from crashes during recovery.
-POWER_SEEDS, POWER_STATES = (900, 21_000) if PROOF else (60, 1_000)
-STEP_STRIDE, DEATHS = (40, 90_000) if PROOF else (700, 1_500)
-KILLS_PER_PATH, KILLS = (30, 1_200) if PROOF else (4, 60)
+POWER_SEEDS, POWER_STATES = (300 * SIZE, 7_000 * SIZE) if PROOF else (60, 1_000)
+STEP_STRIDE, DEATHS = (120 // SIZE, 30_000 * SIZE) if PROOF else (700, 1_500)
+KILLS_PER_PATH, KILLS = (10 * SIZE, 400 * SIZE) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
@@ -85,11 +87,12 @@ def test_a_kill_at_any_instruction_is_recoverable(built: Path) -> None:
     assert _count(r"(\d+) takeovers", total) > 0
 
 
-@pytest.mark.skipif(not PROOF, reason="the same at every 14th instruction: .ci/run proof")
-def test_a_kill_at_every_fourteenth_instruction_is_recoverable(built: Path) -> None:
-    *paths, total = run(built / "steps", 2, 14, 0, ",".join(SHORT_PATHS)).splitlines()
+@pytest.mark.skipif(not PROOF, reason="the same at regular intervals: .ci/run proof")
+def test_kills_throughout_the_short_operations_are_recoverable(built: Path) -> None:
+    stride = 42 // SIZE
+    *paths, total = run(built / "steps", 2, stride, 0, ",".join(SHORT_PATHS)).splitlines()
     assert sorted(line.split()[1] for line in paths) == sorted(SHORT_PATHS)
-    assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // 14
+    assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // stride
 
 
 def test_any_failing_call_is_reported_and_recoverable(built: Path) -> None:

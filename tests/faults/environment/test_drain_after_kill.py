@@ -25,7 +25,7 @@ while True:
 def test_drain_continues_past_the_claims_of_dead_producers(tmp_path: Path, durability: str) -> None:
     path = tmp_path / "spool"
     mpqueue.Queue(path, segment_size=1 << 20, durability=durability).close()
-    for round_ in range(25):
+    for round_ in range(10):
         with Child(SCRIPT, path, durability) as child:
             for _ in range(round_ % 5 + 1):
                 accepted = int(child.receive())

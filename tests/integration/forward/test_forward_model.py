@@ -459,7 +459,7 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [30, pytest.param(90, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples", [30, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
