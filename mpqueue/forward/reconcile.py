@@ -55,7 +55,10 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
-_START_OVER = "Forward with --acked skip under another --name, or to another file for a file sink"
+_START_OVER = (
+    "Forward under another --name, or to another file for a file sink. Add --acked resend to send "
+    "the acked items there too, or --acked skip to send only the queued items"
+)
 
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
