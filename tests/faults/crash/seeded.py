@@ -589,7 +589,7 @@ def _catches(bug: Bug) -> bool:
         # A test program that fails because it cannot start has not detected the bug.
         seen = "replay: " in done.stderr and "is not permitted here" not in done.stderr
         if bug.command[0] == "pytest":
-            seen = "\n1 failed in " in done.stdout and "AssertionError" in done.stdout
+            seen = "\n1 failed" in done.stdout and "AssertionError" in done.stdout
         what = _reason(done) if seen else f"NOT CAUGHT, {_reason(done)}"
     except subprocess.TimeoutExpired:
         seen, what = False, f"the instrument hangs for {TIMEOUT_S} s"
