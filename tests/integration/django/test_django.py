@@ -87,9 +87,10 @@ class Site(Project):
         return _lines(self.run("python script.py").stdout)
 
     def work(self, options: str = "", status: int = 0) -> list[Any]:
-        done = self.run(f"python manage.py mpqueue_work -j 1 --until-empty {options}", status)
-        self.stderr = done.stderr
-        return _lines(done.stdout)
+        # A pipe would receive only the output of successful attempts, so use a file.
+        command = f"python manage.py mpqueue_work -j 1 --until-empty {options} >output"
+        self.stderr = self.run(command, status).stderr
+        return _lines((self.directory / "output").read_text())
 
     def queue(self, name: str = "default") -> mpqueue.Queue[Any]:
         (self.directory / "spool").mkdir(exist_ok=True)
