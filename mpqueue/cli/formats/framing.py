@@ -130,8 +130,7 @@ def read_batches(
     def parse(value: Mapping[str, Any]) -> Entry:
         if deduplicating and key_from is None and value.keys() & {"key", "key_base64"}:
             raise InvalidEntry(
-                "has a deduplication key, which would be discarded (use `mpqueue import`, or pass "
-                "--key-from key)"
+                "has a deduplication key, which would be discarded (use `mpqueue import`)"
             )
         return parse_entry(value, key_from)
 
