@@ -137,6 +137,8 @@ class _ItemWriter:
         self._encode = framing.encoder(form, consumer.queue.uuid, **fields)
         self._reader = stdout_pipe.Reader()
         self._reader.announce(form)
+        if self._reader.is_pipe:
+            pipe_format.announce_source(self._reader.descriptor, consumer.queue.uuid)
         self._policy = policy
         # Undecodable items that stay in flight until exit, so that this process does not receive
         # them again. They come from --undecodable keep, or could not be dead-lettered.

@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, queues
-from mpqueue.exceptions import Full
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    pipe_format,
+    progress_bar,
+    queues,
+)
+from mpqueue.exceptions import Full, NotAQueue
 
 EXAMPLES = """
 echo hello | mpqueue put jobs
@@ -188,6 +198,8 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
+        # An item's ID, unlike its other fields, cannot be the key with which the item was put.
+        own = _own_uuids(queue) if key_from and (form, key_from) != ("jsonl", "id") else ()
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file, output.attribute_errors_to(args.file):
@@ -195,8 +207,12 @@ def run(args: argparse.Namespace) -> int:
                 batches = iter([[framing.Entry(body, None, key)]])
             elif batches is None:
                 keyed = bool(queue.options.key_window)
-                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from, keyed)
+                batches = framing.read_batches(
+                    sys.stdin.fileno(), form, max_size, key_from, keyed, own
+                )
             for entries in framing.decodable(batches, queue.options.codec):
+                if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
+                    raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 writer.put(entries)
         except BaseException:
             stored = queues.put_count(queue, writer.accepted)
@@ -209,6 +225,15 @@ def run(args: argparse.Namespace) -> int:
     if writer.dropped:
         output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
     return exit_codes.OK
+
+
+def _own_uuids(queue: mpqueue.Queue) -> tuple[str, ...]:
+    """Return the UUIDs of the queue and, if it exists, its dead-letter queue."""
+    from mpqueue.reader.files import read_meta
+
+    with contextlib.suppress(NotAQueue):
+        return queue.uuid, read_meta(Path(queue.path, "dead"))[0].uuid
+    return (queue.uuid,)
 
 
 def _headers(texts: Sequence[str]) -> dict[str, str]:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
-from mpqueue.cli.support import stdin_pipe
+from mpqueue.cli.support import pipe_format, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.codecs import registry
@@ -109,6 +109,7 @@ def read_batches(
     max_size: int = FRAME_MAX,
     key_from: str | None = None,
     deduplicating: bool = False,
+    own: tuple[str, ...] = (),
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
 
@@ -122,6 +123,7 @@ def read_batches(
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
         deduplicating: Whether the queue has a key_window. If so, and `key_from` is None, a JSON
             line with a deduplication key is rejected, because the key would be discarded.
+        own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
 
     Raises:
         UsageError: The input is malformed.
@@ -132,6 +134,8 @@ def read_batches(
             raise InvalidEntry(
                 "has a deduplication key, which would be discarded (use `mpqueue import`)"
             )
+        if own and any(str(value.get(name)).startswith(own) for name in ("id", "location")):
+            raise InvalidEntry(pipe_format.OWN_ITEM)
         return parse_entry(value, key_from)
 
     if form == "jsonl":

@@ -7,7 +7,8 @@ The lock's offset encodes the format and the process ID, so that several writers
 
 Other commands use these locks too. `exec` and `work` tell the reader that the pipe carries the
 output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
-can end the output of each job with the right separator.
+can end the output of each job with the right separator. `get` also announces its queue, so that
+`put` does not deduplicate a queue's items against themselves.
 """
 
 from __future__ import annotations
@@ -25,6 +26,11 @@ AMBIGUOUS = "ambiguous"
 JOBS = "jobs"
 """The format of `exec` and `work`, which end the output of each job as the reader requires."""
 
+OWN_ITEM = (
+    "comes from this queue or its dead letters, so --key-from could drop it as a duplicate of "
+    "itself (use `mpqueue dead retry` or `mpqueue import`)"
+)
+
 ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
@@ -35,12 +41,26 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_SOURCES = 1 << 62
 _FLOCK = struct.Struct("hhqqi4x")
 
 
 def announce(descriptor: int, form: str) -> None:
     """Announce that this process writes the format `form` to a pipe, until it exits."""
-    offset = _FIRST + _FORMATS.index(form) * _PIDS + os.getpid()
+    _lock(descriptor, _FIRST + _FORMATS.index(form) * _PIDS + os.getpid())
+
+
+def announce_source(descriptor: int, uuid: str) -> None:
+    """Announce that this process writes the items of the queue `uuid` to a pipe, until it exits."""
+    _lock(descriptor, _SOURCES + int(uuid[:12], 16))
+
+
+def comes_from(descriptor: int, uuid: str) -> bool:
+    """Return whether `get` writes the items of the queue `uuid` to the pipe."""
+    return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
+
+
+def _lock(descriptor: int, offset: int) -> None:
     with contextlib.suppress(OSError):  # Some sandboxes do not support locks on pipes.
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
 

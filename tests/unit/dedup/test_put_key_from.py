@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -109,3 +110,35 @@ def test_invalid_key_options_are_rejected(keyed: Path, tmp_path: Path) -> None:
     done = run("put", plain, "--key-from", ":", stdin="1:one\n", exit_code=7)
     assert "key_window" in done.stderr
     semaphore.unlink(semaphore_name)
+
+
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [
+        ("dead", "--jsonl --key-from key"),
+        ("dead", "--jsonl --key-from headers.order"),
+        ("", "--jsonl --key-from key"),
+        ("dead", "--lines --key-from :"),
+    ],
+)
+def test_an_item_is_not_dropped_as_a_duplicate_of_itself(
+    keyed: Path, source: str, options: str
+) -> None:
+    form = options.split()[0]
+    with mpqueue.Queue(keyed) as queue:
+        queue.put(b"1:one", key="1", headers={"order": "1"})
+        if source:
+            with queue.consumer() as consumer:
+                consumer.reserve().dead_letter("failed")
+        if form == "--jsonl":  # The lines identify their queue, even after a filter or a file.
+            exported = run("export", keyed / source).stdout
+            error = run("put", keyed, *options.split(), stdin=exported, exit_code=2).stderr
+            run("put", keyed, "--jsonl", "--key-from", "id", stdin=exported)
+        else:
+            cli = f"{sys.executable} -P -m mpqueue"
+            script = f"{cli} get {keyed / source} | {cli} put {keyed} {options}"
+            done = subprocess.run(script, shell=True, capture_output=True, text=True)
+            assert done.returncode == 2
+            error = done.stderr
+        assert "duplicate of itself" in error
+        assert len(queue.dead) == bool(source)
