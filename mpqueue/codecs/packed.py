@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable
 from functools import partial
@@ -110,9 +111,9 @@ class Msgspec(Base, Generic[T]):
 
         Raises:
             TypeError: The value contains a type that msgspec does not support.
-            ValueError: The value does not match the codec's type or has a field that the type
-                lacks, or the format is JSON and the value contains NaN, infinity or colliding dict
-                keys such as 1 and "1".
+            ValueError: The value does not match the codec's type, has a field that the type lacks
+                or has an integer that a float field would round, or the format is JSON and the
+                value contains NaN, infinity or colliding dict keys such as 1 and "1".
         """
         body = self._encode(value)
         # Reject NaN and infinity, which msgspec silently writes as null in JSON.
@@ -121,7 +122,7 @@ class Msgspec(Base, Generic[T]):
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
-        # Reject fields that the type does not declare, which msgspec silently drops when decoding.
+        # When decoding, msgspec silently drops undeclared fields and rounds integers to floats.
         if received != value and (kept := self._encode(received)) != body:
             _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
         return body
@@ -152,7 +153,7 @@ def _check_decodable(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def _check_fields(sent: object, received: object) -> None:
-    """Raise ValueError if `received` lacks a field of `sent`, at any depth."""
+    """Raise ValueError if `received` lacks a field of `sent` or rounds an integer, at any depth."""
     if isinstance(sent, dict) and isinstance(received, dict):
         for name, field in sent.items():
             if name not in received:
@@ -162,8 +163,14 @@ def _check_fields(sent: object, received: object) -> None:
                 )
             _check_fields(field, received[name])
     elif isinstance(sent, list) and isinstance(received, list):
-        for pair in zip(sent, received, strict=False):
+        # A set can have fewer elements than were sent, so repeat them to check every sent one.
+        for pair in zip(sent, itertools.cycle(received)):
             _check_fields(*pair)
+    elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:
+        raise ValueError(
+            f"the consumer would receive the integer {sent} as the float {float(sent)}; declare "
+            "the field as int or int | float, or convert the value with float()"
+        )
 
 
 def _check_finite(value: object) -> None:

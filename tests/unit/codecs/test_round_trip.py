@@ -73,3 +73,18 @@ def test_msgspec_accepts_conversions_that_lose_no_field() -> None:
     ):
         codec = Msgspec(kind)
         assert codec.decode(codec.encode(value)) == expected
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_rejects_an_integer_that_a_float_would_round(form: Any) -> None:
+    exact = 2**53
+    for kind, value in (
+        (float, -exact - 1),
+        (Reading, {"value": exact + 1, "extra": None}),
+        (dict[str, list[float]], {"a": [1, exact + 1]}),
+        (set[float], [exact, exact + 1]),
+    ):
+        with pytest.raises(ValueError, match=f"would receive the integer -?{exact + 1} as"):
+            Msgspec(kind, form).encode(value)
+    codec = Msgspec(tuple[int, float], form)
+    assert codec.decode(codec.encode([exact + 1, exact + 2])) == (exact + 1, exact + 2)
