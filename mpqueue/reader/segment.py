@@ -23,7 +23,7 @@ from mpqueue.reader.files import (
 )
 
 QUEUE_FILE_NAME = re.compile(
-    r"meta|cursor|forward|logd|(control|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
+    r"meta|forward|logd|(control|cursor|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
     r"|preparing(-(0|[1-9][0-9]*)){2}"
 )
 
@@ -240,7 +240,7 @@ def refuse_queue_file(path: str) -> None:
     The file itself need not exist.
     """
     directory, name = os.path.split(os.path.realpath(path))
-    reserved = name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name)
+    reserved = name in ("corrupt", "dead", "destroyed") or QUEUE_FILE_NAME.fullmatch(name)
     if reserved and os.path.isfile(os.path.join(directory, "meta")):
         text = "this name belongs to the queue in that directory; choose another output file"
         raise FileExistsError(errno.EEXIST, text, path)

@@ -40,11 +40,11 @@ def test_a_failed_sync_is_reported_and_acks_nothing(
 def test_a_symbolic_link_is_refused(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("target")
     with pytest.raises(exit_codes.UsageError, match="symbolic link"):
-        output.replace_file(str(tmp_path / "link"), "text")
+        output.replace_file(str(tmp_path / "link"), "text", b"")
     assert (tmp_path / "link").is_symlink()
 
 
-@pytest.mark.parametrize("name", ["meta", "dead", "corrupt"])
+@pytest.mark.parametrize("name", ["meta", "dead", "corrupt", "cursor-new", "destroyed"])
 def test_output_cannot_take_a_name_that_the_queue_needs(spool: Path, name: str) -> None:
     with mpqueue.Queue(spool) as queue:
         queue.put(b"job")
@@ -100,6 +100,19 @@ def test_a_replaced_file_keeps_its_mode_and_owner(tmp_path: Path) -> None:
     if os.geteuid() == 0:
         os.chown(path, 65534, 65534)
     before = path.stat()
-    output.replace_file(str(path), "text")
+    output.replace_file(str(path), "text", b"")
     after = path.stat()
     assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
+
+
+@pytest.mark.parametrize("command", ["stats --html", "metrics --textfile"])
+def test_a_report_replaces_only_an_earlier_report(spool: Path, command: str) -> None:
+    name, option = command.split()
+    mpqueue.Queue(spool).close()
+    for file in (spool.parent / "notes", spool / "notes"):
+        for text in ("<!doctype html>\n<p>mpqueue notes", "# HELP node_load1 The load.\n"):
+            file.write_text(text)
+            assert main([name, str(spool), option, str(file)]) == 2
+            assert file.read_text() == text
+        file.unlink()
+        assert [main([name, str(spool), option, str(file)]) for _ in range(2)] == [0, 0]

@@ -113,7 +113,7 @@ def test_page_continues_the_history_of_the_page_it_replaces(tmp_path: Path) -> N
         assert write_page(tmp_path / "other", file).returncode == 0
         assert [s.depth for s in history.read(str(file), other.uuid)] == [0], "history is per queue"
         samples = [history.Sample(1000 + n, n, n) for n in range(2000)]
-        file.write_text(f"<p {history.attribute(q.uuid, samples)}>")
+        file.write_text(f"{file.read_text()}<p {history.attribute(q.uuid, samples)}>")
         assert write_page(tmp_path / "spool", file).returncode == 0
         kept = history.read(str(file), q.uuid)
         assert (len(kept), kept[-1].depth, kept[-2]) == (history.SAMPLES_MAX, 3, samples[-1])

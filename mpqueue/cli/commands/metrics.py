@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
     if args.textfile is None:
         sys.stdout.buffer.write(text.encode())  # Both formats require UTF-8 in every locale.
     else:
-        output.replace_file(args.textfile, text)
+        output.replace_file(args.textfile, text, rb"# HELP mpqueue_")
     return exit_codes.OK
 
 

@@ -57,7 +57,8 @@ def run(args: argparse.Namespace) -> int:
         from mpqueue.cli.monitor import history, html
 
         now = sampling.snapshot(args.path)
-        output.replace_file(args.html, html.page(now, history.read(args.html, now.uuid)))
+        page = html.page(now, history.read(args.html, now.uuid))
+        output.replace_file(args.html, page, html.SIGNATURE)
         return exit_codes.OK
     try:
         stats, document = _read_attached(args.path)

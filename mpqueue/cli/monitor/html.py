@@ -15,6 +15,9 @@ from mpqueue._util.display import human_time
 from mpqueue.cli.monitor import history, sampling
 from mpqueue.cli.support import output
 
+SIGNATURE = rb'(?s)<!doctype html>\n.*</h1>\n<p class="dim">mpqueue '
+"""A regular expression that matches the beginning of every report."""
+
 _STYLE = """
 :root { color-scheme: light dark; --ink: #1d2733; --dim: #64748b; --line: #d8dee6; --bad: #b42318;
   --paper: #fff; --a: #2f6fde; --b: #93b7f2; --c: #f2a93b; --d: #c9d1db; --e: #2e9e6b; }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import stat
 import sys
 import time
@@ -78,10 +79,11 @@ def stdout_is_file() -> bool:
     return stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
 
 
-def replace_file(path: str, text: str) -> None:
+def replace_file(path: str, text: str, signature: bytes) -> None:
     """Create or replace a file atomically, so that readers never see partial contents.
 
-    The file is not flushed to disk. A symbolic link, a special file or a queue's own file is
+    An existing file must be empty or begin with a match of the regular expression `signature`,
+    which identifies earlier output. A symbolic link, a special file or a queue's own file is
     refused.
     """
     # Import these modules lazily to keep startup fast, because few subcommands write files.
@@ -98,6 +100,12 @@ def replace_file(path: str, text: str) -> None:
     # overwritten.
     if os.path.islink(path):
         raise UsageError(f"{path} is a symbolic link; pass the path of the file itself")
+    with contextlib.suppress(FileNotFoundError), open(path, "rb") as old:
+        if (head := old.read(1 << 16)) and not re.match(signature, head):
+            raise UsageError(
+                f"{path} exists and was not written by this command; remove it or choose another "
+                "output path"
+            )
     directory, name = os.path.split(path)
     # The .tmp suffix hides the temporary file from node_exporter, which reads every *.prom file.
     with attribute_errors_to(path):
@@ -109,6 +117,8 @@ def replace_file(path: str, text: str) -> None:
                 else:
                     os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
                 file.write(text)
+                file.flush()
+                os.fsync(descriptor)  # A power cut must not leave a file without the signature.
             os.replace(temporary, path)
         except BaseException:
             with contextlib.suppress(OSError):

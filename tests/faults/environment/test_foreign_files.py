@@ -64,7 +64,7 @@ def test_output_cannot_replace_a_queue_file(spool: Path) -> None:
     create_queue(spool, [b"item"])
     with assert_unchanged(spool):
         with pytest.raises(FileExistsError):
-            replace_file(str(spool / "meta"), "metrics")
+            replace_file(str(spool / "meta"), "metrics", b"")
         with pytest.raises(FileExistsError):
             RotatingFile(spool / "cursor", "queue", synced=False)
 
