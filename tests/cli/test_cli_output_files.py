@@ -116,3 +116,31 @@ def test_a_report_replaces_only_an_earlier_report(spool: Path, command: str) -> 
             assert file.read_text() == text
         file.unlink()
         assert [main([name, str(spool), option, str(file)]) for _ in range(2)] == [0, 0]
+
+
+@pytest.mark.parametrize("flags", [os.O_APPEND, 0])
+def test_get_leaves_no_partial_item_in_a_full_file(
+    spool: Path, tmp_path: Path, run_python: RunPython, flags: int
+) -> None:
+    file = tmp_path / "out"
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([b"one", b"two"])
+        run_python(
+            f"""
+            import os, resource
+            from mpqueue.cli import main
+            os.dup2(os.open({str(file)!r}, os.O_WRONLY | os.O_CREAT | {flags}), 1)
+            os.lseek(1, 1 << 30, os.SEEK_SET)  # The limit must not affect the queue.
+            os.ftruncate(1, 1 << 30)
+            saved = os.dup(1)
+            for limit, code in (((1 << 30) + 6, 74), (resource.RLIM_INFINITY, 0)):
+                resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
+                os.dup2(saved, 1)
+                assert main(["get", {str(spool)!r}, "-n", "all"]) == code
+            """
+        )
+        assert len(queue) == 0
+    with file.open("rb") as written:
+        written.seek(1 << 30)
+        assert written.read() == b"one\ntwo\n"
+    file.unlink()

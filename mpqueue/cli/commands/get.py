@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import io
 import sys
 import time
+from typing import BinaryIO
 
 import mpqueue
 from mpqueue._util import progress
@@ -180,19 +182,19 @@ class _ItemWriter:
         """
         written: list[mpqueue.Item] = []
         try:
-            error = self._write_items(items, written)
-            sys.stdout.buffer.flush()
+            if output.stdout_is_file():
+                batch = io.BytesIO()
+                error = self._write_items(batch, items, written)
+                output.append_to_stdout(batch.getvalue())
+            else:
+                error = self._write_items(sys.stdout.buffer, items, written)
+                sys.stdout.buffer.flush()
             if self._durable:
                 # Sync the output first, or a power cut could lose items that are already acked.
                 output.sync_stdout()
-        except BaseException as failure:
+        except BaseException:
             if not self._reader.exists:
                 written.clear()
-            if isinstance(failure, OSError) and output.stdout_is_file():
-                output.report(
-                    "the output file may end with part of an item that is still queued; remove "
-                    "that part before appending to the file"
-                )
             raise
         finally:
             self._consumer.ack_many(written)
@@ -200,15 +202,15 @@ class _ItemWriter:
         return error
 
     def _write_items(
-        self, items: list[mpqueue.Item], written: list[mpqueue.Item]
+        self, out: BinaryIO, items: list[mpqueue.Item], written: list[mpqueue.Item]
     ) -> Exception | None:
-        """Write the items to stdout, and append to `written` each one that may be acked.
+        """Write the items to `out`, and append to `written` each one that may be acked.
 
         If stdout is a pipe or a socket, an item is appended only after it has been read.
         Undecodable items are handled as --undecodable specifies. Return the error of the item that
         must stop the command, or None if there is none.
         """
-        out, piped = sys.stdout.buffer, self._reader.exists
+        piped = self._reader.exists
         for item in items:
             try:
                 body = bytes(item.value)

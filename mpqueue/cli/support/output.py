@@ -74,6 +74,30 @@ def sync_stdout() -> None:
         os.fsync(sys.stdout.fileno())
 
 
+def append_to_stdout(data: bytes) -> None:
+    """Write `data` to the regular file on stdout. If that fails, remove the part that was written.
+
+    The file is not truncated if another process has written to it in the meantime.
+    """
+    descriptor, done = sys.stdout.fileno(), 0
+    start = os.fstat(descriptor).st_size
+    try:
+        while done < len(data):
+            done += os.write(descriptor, memoryview(data)[done:])
+    except OSError:
+        with contextlib.suppress(OSError):
+            if os.fstat(descriptor).st_size == os.lseek(descriptor, 0, os.SEEK_CUR) == start + done:
+                os.ftruncate(descriptor, start)
+                os.lseek(descriptor, start, os.SEEK_SET)  # The shell may share the file offset.
+                done = 0
+        if done:
+            report(
+                "the output file may end with part of an item that is still queued; remove that "
+                "part before appending to the file"
+            )
+        raise
+
+
 def stdout_is_file() -> bool:
     """Return whether stdout is redirected to a regular file."""
     return stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode)
