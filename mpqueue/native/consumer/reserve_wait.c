@@ -217,6 +217,7 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     status = mpq_check_files_exist(queue, error);
     if (status != MPQ_OK)
         return status;
+    queue->callbacks->finish_settings(queue);
     mpq_mutex_lock(&consumer->mutex);
     consumer->idle_waits = pending ? consumer->idle_waits + 1 : 0;
     mpq_mutex_unlock(&consumer->mutex);

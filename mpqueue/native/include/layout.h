@@ -580,6 +580,7 @@ struct mpq_control {
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
+    _Atomic uint32_t settings_pending; /* set while meta may have newer settings than this file */
     _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */

@@ -37,6 +37,7 @@
 #include "recovery/recover.h"
 #include "queue/admin.h"
 #include "queue/delay_index.h"
+#include "queue/settings.h"
 
 /* ---- the directory and its filesystem */
 
@@ -287,6 +288,7 @@ static const struct mpq_callbacks callbacks = {
     .sync_acks = sync_acks,
     .open_child = mpq_open,
     .close_child = close_child,
+    .finish_settings = mpq_settings_finish,
 };
 
 /* ---- mapping the control file and joining the queue */
@@ -460,6 +462,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
         mpq_free(queue);
         return status;
     }
+    mpq_settings_finish(queue);
     mpq_interval_open(queue);
     *out = queue;
     return MPQ_OK;

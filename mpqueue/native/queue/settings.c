@@ -7,7 +7,11 @@
  * I2. The lock on meta is held until both files are updated, so concurrent changes reach both files
  *     in the same order.
  * I3. If control cannot be updated, meta is restored. A failed call would otherwise take effect
- *     after the next reboot. */
+ *     after the next reboot.
+ * I4. control->settings_pending is set whenever the two files may disagree. If the changing process
+ *     dies, the next open or a waiting consumer finishes the change. */
+#include "queue/settings.h"
+
 #include <string.h>
 
 #include "base/error.h"
@@ -62,6 +66,7 @@ static mpq_status publish(struct mpq_queue *queue, const struct mpq_meta_slot *m
         return status;
     mpq_config_store(control, &meta->options);
     mpq_store(control->sealed, meta->sealed);
+    atomic_store(&control->settings_pending, 0);
     mpq_lock_release(queue);
     mpq_wake(queue, &control->space_event, &control->space_waiting);
     mpq_wake(queue, &control->items_event, &control->items_waiting);
@@ -81,8 +86,10 @@ static mpq_status change_locked(struct mpq_queue *queue, const struct change *ch
     if (change->sealed != NULL)
         meta.sealed = *change->sealed;
     status = mpq_options_check(&meta.options, error);
-    if (status == MPQ_OK)
-        status = mpq_meta_write_or_poison(queue, &meta, error);
+    if (status != MPQ_OK)
+        return status;
+    const uint32_t was_pending = atomic_exchange(&queue->control->settings_pending, 1);
+    status = mpq_meta_write_or_poison(queue, &meta, error);
     if (status != MPQ_OK)
         return status;
     status = publish(queue, &meta, call, error);
@@ -91,7 +98,10 @@ static mpq_status change_locked(struct mpq_queue *queue, const struct change *ch
     meta.options = old_options; /* I3 */
     meta.sealed = old_sealed;
     const mpq_status restored = mpq_meta_write_or_poison(queue, &meta, error);
-    return restored != MPQ_OK ? restored : status;
+    if (restored != MPQ_OK)
+        return restored;
+    atomic_store(&queue->control->settings_pending, was_pending);
+    return status;
 }
 
 static mpq_status change_settings(struct mpq_queue *queue, const struct change *change,
@@ -105,6 +115,15 @@ static mpq_status change_settings(struct mpq_queue *queue, const struct change *
     status = change_locked(queue, change, call, error);
     mpq_file_lock_release(queue, &lock);
     return status;
+}
+
+void mpq_settings_finish(struct mpq_queue *queue)
+{
+    static const struct mpq_call now = {0, NULL, NULL};
+    struct mpq_error ignored;
+    if (mpq_load(queue->control->settings_pending) != 0 &&
+        mpq_load(queue->control->poison_errno) == 0)
+        (void)change_settings(queue, &(struct change){0}, &now, &ignored);
 }
 
 mpq_status mpq_seal(struct mpq_queue *queue, bool undo, const struct mpq_call *call,

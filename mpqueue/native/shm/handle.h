@@ -56,6 +56,8 @@ struct mpq_callbacks {
                              struct mpq_queue **child, struct mpq_error *error);
     /* Closes and frees a queue that open_child returned. */
     void (*close_child)(struct mpq_queue *child);
+    /* Finishes a change of the settings whose process died. */
+    void (*finish_settings)(struct mpq_queue *queue);
 };
 
 struct mpq_queue {
