@@ -536,6 +536,8 @@ void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     request_work(consumer, false);
+    /* The thread must exist before any item is unflushed. A producer can be killed right after its
+     * put, and it cannot start a thread in this process. */
     if (mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_INTERVAL &&
         !consumer->writer_stop)
         run_writer(consumer);
