@@ -28,7 +28,7 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._native import body_of
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
-from mpqueue._util import log
+from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
 from mpqueue.pipeline import _once_id, identity
@@ -148,6 +148,8 @@ class Inbox:
                 letter rolls the transaction back, but after an ack or an expired lease it is
                 committed. After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery.
+            UnsettledItem: The block left a put unfinished, such as one in an uncommitted `Batch`.
+                The transaction was rolled back.
             ValueError: The item belongs to another consumer.
         """
         with self.once_many([item]) as fresh:
@@ -166,7 +168,8 @@ class Inbox:
 
         Raises:
             TransactionError: See `once()`.
-            UnsettledItem: The block left a loop over the items early. Nothing was committed.
+            UnsettledItem: The block left a loop over the items early, or left a put unfinished.
+                Nothing was committed.
         """
         refuse_yield(1)
         held = list(items)
@@ -191,8 +194,11 @@ class Inbox:
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
                         held.remove(item)
+                before = uncommitted.puts_started()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
+                if not any(item.settled for item in held):  # An acked item needs the commit.
+                    uncommitted.refuse_uncommitted(before)
                 if 0 < pending.reached < len(pending):
                     raise UnsettledItem(
                         f"the loop over once_many() ended at item {pending.reached} of "

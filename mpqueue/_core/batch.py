@@ -11,7 +11,7 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.uncommitted import record_append
+from mpqueue._util.uncommitted import record_put
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -26,8 +26,9 @@ class Batch(Generic[T]):
     at the end of the block fails, the batch is emptied too. If a batch with uncommitted items is
     garbage-collected, they are discarded with a RuntimeWarning.
 
-    A `with item:` block that appends to a batch must also commit it. Otherwise the block raises
-    `UnsettledItem` instead of acking.
+    Code that appends to a batch while it processes an item must commit the batch before the item is
+    acked. Otherwise `with item:`, `task_done()` and `Inbox.once()` raise `UnsettledItem` instead of
+    acking, and a worker pool fails the job.
 
     Attributes:
         seqs: The result of the latest commit(), or None before the first one.
@@ -79,7 +80,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay))
-        record_append(self._entries)
+        record_put(self._entries)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.
@@ -126,14 +127,16 @@ class Batch(Generic[T]):
             self._entries.clear()
 
     def __del__(self) -> None:
-        if self._entries and self._pid == os.getpid():
+        if lost := len(self._entries):
+            # Free the bodies but leave the list nonempty, so that the put stays unfinished.
+            self._entries[:] = [(b"", None, None)]
+        if lost and self._pid == os.getpid():
             warnings.warn(
-                f"{self._queue.path}: a batch was dropped without commit(): {len(self._entries)} "
+                f"{self._queue.path}: a batch was dropped without commit(): {lost} "
                 "appended items were not put; use `with q.batch()` or call commit()",
                 RuntimeWarning,
                 stacklevel=2,
             )
-        self._entries.clear()
 
     def _check_process(self) -> None:
         if self._pid != os.getpid():

@@ -174,7 +174,8 @@ class StdlibMixin(Generic[T]):
                 `value` is omitted, this thread's last get() raised an exception, and only other
                 threads have unfinished items.
             UnsettledItem: The calling code could reach this call without having processed the item,
-                because it can yield after get(). Nothing was acked.
+                because it can yield after get(). Also raised if a `Batch` that the caller appended
+                to since get() is not committed. Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """

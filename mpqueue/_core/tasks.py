@@ -38,7 +38,7 @@ from mpqueue._core.iteration import ack_on_read
 from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks, interrupts
-from mpqueue._util import call_stack, log
+from mpqueue._util import call_stack, log, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
@@ -189,6 +189,7 @@ class Tasks(FastTasks):
         # The threads that got an item and are not in get() now, each with the value of `delivered`
         # at that time.
         self._workers: dict[int, int] = {}
+        self._puts_started: dict[int, int] = {}  # The count at the last get() of each thread.
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
@@ -302,6 +303,7 @@ class Tasks(FastTasks):
             self._merge_fast_path()
             thread = get_ident()
             self._workers[thread] = self.delivered = number = self.delivered + 1
+            self._puts_started[thread] = uncommitted.puts_started()
             self._store(item, thread, number)
             if self._interrupted:
                 self._interrupted.pop(item.seq, None)
@@ -342,12 +344,13 @@ class Tasks(FastTasks):
         """
         if (state := self._close_fast_path()) is None:
             return
-        thread, delivered, finished, item = state
+        thread, delivered, finished, item, puts = state
         self.finished += finished
         if delivered:
             self._workers[thread] = self.delivered = self.delivered + delivered
         if item is not None:
             self._count += 1
+            self._puts_started[thread] = puts
             self._store(item, thread, self.delivered)
 
     def _get_failed(self) -> None:
@@ -437,6 +440,9 @@ class Tasks(FastTasks):
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
             simple = sole and sole[1] == thread and found is None
+            # If this thread has several unfinished items, a put may belong to one of the others.
+            if simple or (found is None and self._owed.get(thread) == 1):
+                uncommitted.refuse_uncommitted(self._puts_started[thread])
             if sole and simple and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None

@@ -1,7 +1,7 @@
 """Decide whether the work of a function that has returned is complete.
 
 A function can return before its work is done: it can return a future or a lazy iterator, or leave
-asyncio tasks running. The job must not be acked in that case.
+asyncio tasks or executor calls running. The job must not be acked in that case.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
-from subprocess import Popen
+from subprocess import CompletedProcess, Popen
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._util import uncommitted
 from mpqueue.exceptions import Reject
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 
 # The tasks of the job that the current code belongs to. A task inherits this from its creator, so
 # the tasks that a background task starts do not belong to the job that happens to be running.
-_job_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("job_tasks", default=None)
+_job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
 
 def finish(
@@ -39,8 +40,8 @@ def finish(
 ) -> object:
     """Wait for the work in `result`, and raise its first error. `run` runs a coroutine.
 
-    If `tasks` is true, the asyncio tasks that the work starts are part of it. Return `result`,
-    or its final value if it is an awaitable or a future.
+    If `tasks` is true, the asyncio tasks and executor calls that the work starts are part of it.
+    Return `result`, or its final value if it is an awaitable or a future.
     """
     if not _find_work(result):
         return result
@@ -64,7 +65,24 @@ def _find_work(result: object) -> list[object]:
             values.extend(value)
         elif _is_work(value, kind):
             work.append(value)
+        elif status := _exit_status(value, kind):
+            problem = f"the function returned a {kind.__name__} that ended with status {status}"
+            work.append(ChildProcessError(f"{problem}; return None if that status is expected"))
     return work
+
+
+def _exit_status(value: Any, kind: type) -> int | None:
+    """Return the exit status if `value` is a process that has ended, and None otherwise."""
+    status: int | None = None
+    if issubclass(kind, Popen | CompletedProcess) or _is_asyncio_process(kind):
+        status = value.returncode
+    elif issubclass(kind, BaseProcess) and not value._closed:
+        status = value.exitcode
+    return status
+
+
+def _is_asyncio_process(kind: type) -> bool:
+    return kind.__module__ == "asyncio.subprocess" and kind.__name__ == "Process"
 
 
 def _is_work(value: Any, kind: type) -> bool:
@@ -72,8 +90,11 @@ def _is_work(value: Any, kind: type) -> bool:
         return True
     if issubclass(kind, Popen):
         return value.poll() is None
+    if _is_asyncio_process(kind):
+        return value.returncode is None
     if issubclass(kind, Thread | BaseProcess):
-        return bool(value.is_alive())
+        closed = issubclass(kind, BaseProcess) and value._closed
+        return not closed and bool(value.is_alive())
     if issubclass(kind, Warning):
         return False
     return issubclass(kind, BaseException | Awaitable | Future | AsyncResult)
@@ -126,32 +147,39 @@ async def _wait_with_tasks(result: object) -> object:
     import asyncio
 
     loop = asyncio.get_running_loop()
-    previous = loop.get_task_factory()
-    tasks: set[asyncio.Task[Any]] = set()
+    previous, run_in_executor = loop.get_task_factory(), loop.run_in_executor
+    before = uncommitted.puts_started()
+    tasks: set[asyncio.Future[Any]] = set()
 
     def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:
-        task: Any = (
-            previous(loop, coroutine, **options)
-            if previous
-            else asyncio.Task(coroutine, loop=loop, **options)
-        )
+        if previous:
+            return track(previous(loop, coroutine, **options))
+        return track(asyncio.Task(coroutine, loop=loop, **options))
+
+    def track(task: Any) -> Any:
         if _job_tasks.get() is tasks:
             tasks.add(task)
             task.add_done_callback(forget)
         return task
 
-    def forget(task: asyncio.Task[Any]) -> None:
+    def forget(task: asyncio.Future[Any]) -> None:
         if not _has_unseen_error(task):
             tasks.discard(task)
 
     _job_tasks.set(tasks)
     loop.set_task_factory(create_task)
+    # asyncio has no hook for executor calls, so shadow the method while the job runs.
+    shadowed = vars(loop).get("run_in_executor")
+    vars(loop)["run_in_executor"] = lambda *args, **named: track(run_in_executor(*args, **named))
     try:
         result = await _wait(result)
         deadline = loop.time() + TASK_WAIT_SECONDS
         while (pending := [task for task in tasks if not task.done()]) and loop.time() < deadline:
             await asyncio.wait(pending, timeout=deadline - loop.time())
     finally:
+        del vars(loop)["run_in_executor"]
+        if shadowed:
+            vars(loop)["run_in_executor"] = shadowed
         if loop.get_task_factory() is create_task:
             loop.set_task_factory(previous)
     for task in filter(_has_unseen_error, tasks):
@@ -159,15 +187,18 @@ async def _wait_with_tasks(result: object) -> object:
     if pending:
         # The tasks are not canceled. If one belongs to a connection that was opened on first use,
         # the connection keeps working and the next attempt succeeds.
-        name = getattr(pending[0].get_coro(), "__qualname__", pending[0].get_name())
+        name = "a run_in_executor() call"
+        if isinstance(task := pending[0], asyncio.Task):
+            name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
         raise RuntimeError(
-            f"the asyncio task {name} was still running {TASK_WAIT_SECONDS:g} seconds after the "
-            "job's function returned; await or cancel the task, or close the client that owns it"
+            f"{name} was still running {TASK_WAIT_SECONDS:g} seconds after the job's function "
+            "returned; await or cancel it, or close the client that owns it"
         )
+    uncommitted.refuse_uncommitted(before)
     return result
 
 
-def _has_unseen_error(task: asyncio.Task[Any]) -> bool:
+def _has_unseen_error(task: asyncio.Future[Any]) -> bool:
     """Return whether `task` raised an exception that no code has retrieved."""
     # asyncio has no public form of this flag, which causes "Task exception was never retrieved".
     return task._log_traceback

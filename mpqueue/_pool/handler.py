@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
+from mpqueue._util import uncommitted
 from mpqueue.exceptions import Reject, Retry
 
 if TYPE_CHECKING:
@@ -113,11 +114,14 @@ def _run_jobs(
         job.running = record
         files.start_job()
         stray_errors.errors.clear()
+        before = uncommitted.puts_started()
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
             if stray_errors.errors:
                 raise stray_errors.errors[0]
+            if uncommitted.puts_started() != before:
+                uncommitted.refuse_uncommitted(before)
             files.flush()
             # Searching the heap for compressed files is slow, so do it only after a new file.
             if (first or files.left_open) and (path := output.compressed_file()):

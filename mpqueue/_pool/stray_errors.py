@@ -1,17 +1,21 @@
 """Fail a job for the errors that Python prints because it has no caller to raise them to.
 
-These are an uncaught exception in a thread, a coroutine that was never awaited, and the exception
-of an asyncio future that nothing retrieved. Each means that some of the job's work was not done.
+These are an uncaught exception in a thread or an asyncio callback, the exception of an asyncio
+future that nothing retrieved, a coroutine that was never awaited, and a batch that was dropped
+without a commit. Each means that some of the job's work was not done.
 """
 
 from __future__ import annotations
 
+import logging
+import re
 import sys
 import threading
 import warnings
 from typing import Any
 
-_NEVER_AWAITED = "was never awaited"
+_WARNINGS = r"coroutine .* was never awaited|.*: a batch was dropped without commit"
+_LOOP_ERRORS = r"\w+ exception was never retrieved|Exception in callback"
 
 errors: list[BaseException] = []
 """The errors that have occurred in this process since the list was last cleared."""
@@ -27,17 +31,29 @@ def install() -> None:
         thread_hook(args)
 
     def on_unraisable(args: sys.UnraisableHookArgs) -> None:
-        if isinstance(error := args.exc_value, RuntimeWarning) and _NEVER_AWAITED in str(error):
+        if isinstance(error := args.exc_value, RuntimeWarning) and re.match(_WARNINGS, str(error)):
             errors.append(error.with_traceback(None))
         unraisable_hook(args)
 
     threading.excepthook, sys.unraisablehook = on_thread_error, on_unraisable
     # A warning that a finalizer raises as an error is passed to sys.unraisablehook.
-    warnings.filterwarnings("error", f"coroutine .* {_NEVER_AWAITED}", RuntimeWarning)
+    warnings.filterwarnings("error", _WARNINGS, RuntimeWarning)
+    # The handler can create event loops of its own, which report their errors to this logger.
+    logging.getLogger("asyncio").addFilter(_on_log_record)
 
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
-    """Collect the exception of a discarded future. This is an asyncio exception handler."""
-    if "future" in context and isinstance(error := context.get("exception"), Exception):
-        errors.append(error)
+    """Collect an error of the worker's own event loop, even if logging is disabled."""
+    _collect(context.get("message"), context.get("exception"))
     loop.default_exception_handler(context)
+
+
+def _on_log_record(record: logging.LogRecord) -> bool:
+    if record.exc_info:
+        _collect(record.msg, record.exc_info[1])
+    return True
+
+
+def _collect(message: object, error: object) -> None:
+    if isinstance(error, Exception) and re.match(_LOOP_ERRORS, str(message)):
+        errors.append(error)

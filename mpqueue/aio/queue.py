@@ -18,6 +18,7 @@ from typing_extensions import Buffer, TypeVar
 from mpqueue import _native
 from mpqueue._core.queue import Queue
 from mpqueue._model.options import PutOptions
+from mpqueue._util import uncommitted
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator
@@ -68,6 +69,7 @@ class AsyncQueue(Generic[T]):
         self, item: T, timeout: float | None = None, **options: Unpack[PutOptions]
     ) -> int: ...
 
+    @uncommitted.recorded
     async def put(
         self,
         item: Any,
@@ -194,6 +196,7 @@ class AsyncQueue(Generic[T]):
         delay: float | None = None,
     ) -> list[int]: ...
 
+    @uncommitted.recorded
     async def put_many(
         self,
         items: Iterable[Any],

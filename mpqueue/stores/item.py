@@ -63,7 +63,7 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        self._append = 0  # The latest append to a batch before the `with` block.
+        self._puts_started = 0  # The latest append to a batch before the `with` block.
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._value: tuple[T] | None = None
@@ -221,7 +221,7 @@ class StoreItem(Generic[T]):
             self._consumer._require(self)
         self._start()
         self._cancellations, self._interrupts = task_cancellations(), interrupts()
-        self._append = uncommitted.latest_append()
+        self._puts_started = uncommitted.puts_started()
         try:
             refuse_yield()
         except UnsettledItem:
@@ -240,7 +240,7 @@ class StoreItem(Generic[T]):
                 self._unreserve()
                 return
             try:
-                uncommitted.refuse_uncommitted(self._append)
+                uncommitted.refuse_uncommitted(self._puts_started)
             except UnsettledItem:
                 self._unreserve()
                 raise

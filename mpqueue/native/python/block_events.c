@@ -2,11 +2,11 @@
  *
  * The block of an item or a batch counts some events when it begins, and again when it ends.
  *
- * I1. The checks call into mpqueue's Python code only if a batch was appended to during the block,
+ * I1. The checks call into mpqueue's Python code only if `puts_started` changed during the block,
  *     because that call would double the cost of `with item:`. */
 #include "python/module.h"
 
-static unsigned long long appends; /* the number of Batch.append() calls in this process */
+unsigned long long puts_started;
 
 static int task_cancellations(struct state *state)
 {
@@ -25,7 +25,7 @@ static int task_cancellations(struct state *state)
 
 struct block_events block_events(struct state *state)
 {
-    return (struct block_events){task_cancellations(state), interrupts_count(), appends};
+    return (struct block_events){task_cancellations(state), interrupts_count(), puts_started};
 }
 
 int block_is_unfinished(struct state *state, struct block_events before)
@@ -33,17 +33,25 @@ int block_is_unfinished(struct state *state, struct block_events before)
     if (interrupts_count() > before.interrupts ||
         (task_cancellations(state) > before.cancellations && is_shutdown(NULL)))
         return 1;
-    if (LIKELY(appends == before.appends))
-        return 0;
+    return LIKELY(puts_started == before.puts) ? 0 : refuse_uncommitted(before.puts);
+}
+
+int refuse_uncommitted(unsigned long long before)
+{
     PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
     PyObject *result =
-        module ? PyObject_CallMethod(module, "refuse_uncommitted", "K", before.appends) : NULL;
+        module ? PyObject_CallMethod(module, "refuse_uncommitted", "K", before) : NULL;
     Py_XDECREF(module);
     Py_XDECREF(result);
     return result ? 0 : -1;
 }
 
-PyObject *module_count_append(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+PyObject *module_count_put(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
-    return PyLong_FromUnsignedLongLong(++appends);
+    return PyLong_FromUnsignedLongLong(++puts_started);
+}
+
+PyObject *module_puts_started(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromUnsignedLongLong(puts_started);
 }

@@ -17,6 +17,7 @@ struct tasks_object {
     PyObject *caller, *finisher; /* the code objects that may call get() and task_done() */
     PyObject *nowait; /* the code object of get_nowait() */
     PyObject *item, *value; /* the unfinished item and its value, or NULL */
+    unsigned long long puts; /* the value of `puts_started` when get() returned `item` */
     unsigned long thread;
     pid_t pid;
     unsigned interrupts; /* the value of interrupts_count() that the general path has seen */
@@ -163,6 +164,7 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
     } else if (LIKELY(is_open_here(tasks) && !tasks->item)) {
         tasks->item = item;
         tasks->value = Py_NewRef(value);
+        tasks->puts = puts_started;
         tasks->delivered++;
         return value;
     } else {
@@ -202,6 +204,11 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
     PyFrameObject *frame = PyEval_GetFrame(); /* This can run the garbage collector. */
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
+    if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {
+        if (refuse_uncommitted(tasks->puts) < 0)
+            return NULL;
+        tasks = (struct tasks_object *)queue->tasks; /* Other threads may have run. */
+    }
     if (!is_open_here(tasks) || !tasks->item || (nargs && args[0] != tasks->value) || !frame ||
         !frame_has_code(frame, tasks->finisher))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
@@ -253,7 +260,8 @@ static PyObject *tasks_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     PyObject *item = self->item ? self->item : Py_NewRef(Py_None), *value = self->value;
     self->delivered = self->finished = 0;
     self->item = self->value = NULL;
-    PyObject *result = Py_BuildValue("(kKKN)", self->thread, delivered, finished, item);
+    PyObject *result =
+        Py_BuildValue("(kKKNK)", self->thread, delivered, finished, item, self->puts);
     Py_XDECREF(value);
     return result;
 }
@@ -296,7 +304,8 @@ static PyMethodDef tasks_methods[] = {
     {"_close_fast_path", tasks_close, METH_NOARGS,
      "_close_fast_path($self, /)\n--\n\n"
      "Close the fast path. Return None if it served no call since it was last closed. Otherwise\n"
-     "return (thread, get() calls, task_done() calls, the unfinished item or None)."},
+     "return (thread, get() calls, task_done() calls, the unfinished item or None,\n"
+     "the value of puts_started() at the last get())."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -156,7 +156,7 @@ struct consumer_object {
 struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
-    unsigned long long appends; /* the number of Batch.append() calls in this process */
+    unsigned long long puts; /* the value of `puts_started` */
 };
 
 struct item_object {
@@ -654,9 +654,15 @@ bool is_shared_failure(PyObject *error);
 struct block_events block_events(struct state *state);
 /* Checks a `with` block that began at `before` and has ended without an exception. Returns 0 if it
  * may ack, 1 if it caught Ctrl-C or a cancellation for a shutdown, or -1 with an exception set if
- * its result is in an uncommitted batch. */
+ * a put that it started is unfinished. */
 int block_is_unfinished(struct state *state, struct block_events before);
-PyObject *module_count_append(PyObject *module, PyObject *ignored);
+/* The number of Batch.append() calls and asynchronous puts that this process has started. */
+extern unsigned long long puts_started;
+/* Returns -1 with an exception set if the caller has started a put since `puts_started` had the
+ * value `before`, and that put is unfinished. Otherwise returns 0. This runs Python code. */
+int refuse_uncommitted(unsigned long long before);
+PyObject *module_count_put(PyObject *module, PyObject *ignored);
+PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 
 /* Starts counting the signals that raise KeyboardInterrupt (see interrupts.c). Never raises. */
 void interrupts_watch(void);

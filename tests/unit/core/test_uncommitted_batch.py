@@ -1,16 +1,21 @@
-"""A `with` block does not ack an item whose result is in an uncommitted batch."""
+"""An item is not acked while a put that its processing started is unfinished."""
 
 from __future__ import annotations
 
+import asyncio
+import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import mpqueue
+from mpqueue.aio import AsyncQueue
+from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -55,3 +60,106 @@ def test_unrelated_appends_do_not_prevent_the_ack(source: Any, out: mpqueue.Queu
         with reserved:
             thread.submit(batch.append, b"another thread").result()
     assert (len(queue), len(out)) == (0, 2)
+
+
+def test_later_batches_do_not_hide_a_dropped_one(source: Any, out: mpqueue.Queue) -> None:
+    queue, reserved = source
+
+    def process() -> None:
+        with pytest.warns(RuntimeWarning, match="dropped"):
+            out.batch().append(b"result")
+        for _ in range(20):
+            with out.batch() as batch:
+                batch.append(b"other")
+
+    with pytest.raises(mpqueue.UnsettledItem, match="commit"), reserved:
+        process()
+    assert len(queue) == 1
+
+
+@pytest.mark.parametrize("earlier", [0, 3])  # Earlier items open the fast path.
+def test_task_done_requires_the_commit(spool: Path, out: mpqueue.Queue, earlier: int) -> None:
+    with mpqueue.Queue(spool) as queue, out.batch() as unrelated, out.batch() as batch:
+        queue.put_many([b"job"] * (earlier + 1))
+        for index in range(earlier + 1):
+            unrelated.append(b"before get()")
+            batch.append(queue.get())
+            if index == earlier:
+                with pytest.raises(mpqueue.UnsettledItem, match="commit"):
+                    queue.task_done()
+                assert len(queue) == 1
+            batch.commit()
+            queue.task_done()
+        assert len(queue) == 0
+
+
+def test_task_done_allows_the_batch_of_another_item(spool: Path, out: mpqueue.Queue) -> None:
+    with mpqueue.Queue(spool) as queue, out.batch() as batch:
+        queue.put_many([b"first", b"second"])
+        first, second = queue.get(), queue.get()
+        batch.append(second)
+        queue.task_done(first)
+        with pytest.raises(mpqueue.UnsettledItem, match="commit"):
+            queue.task_done(second)
+        batch.commit()
+        queue.task_done(second)
+        assert len(queue) == 0
+
+
+def test_an_inbox_requires_the_commit(spool: Path, out: mpqueue.Queue, tmp_path: Path) -> None:
+    with (
+        closing(sqlite3.connect(tmp_path / "db")) as connection,
+        mpqueue.Queue(spool) as queue,
+        queue.consumer() as consumer,
+    ):
+        connection.execute("PRAGMA journal_mode=WAL")
+        queue.put(b"job")
+        with Inbox(connection, consumer) as inbox:
+            with (
+                pytest.raises(mpqueue.UnsettledItem, match="commit"),
+                out.batch() as batch,
+                inbox.once(consumer.reserve()),
+            ):
+                batch.append(b"result")
+            with inbox.once(consumer.reserve(5)) as fresh, out.batch() as batch:
+                assert fresh
+                batch.append(b"result")
+        assert (len(queue), len(out)) == (0, 1)
+
+
+@pytest.mark.parametrize(("method", "value"), [("put", b"result"), ("put_many", [b"result"])])
+def test_an_asynchronous_put_must_be_awaited(
+    source: Any, out: mpqueue.Queue, method: str, value: object
+) -> None:
+    queue, reserved = source
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with pytest.raises(mpqueue.UnsettledItem, match="await"), reserved:
+                put = getattr(target, method)(value)
+            await put
+            await getattr(mock.create_autospec(AsyncQueue, instance=True), method)(value)
+
+    asyncio.run(main())
+    assert len(queue) == 1
+
+
+def test_the_puts_of_other_tasks_do_not_prevent_the_ack(source: Any, out: mpqueue.Queue) -> None:
+    queue, reserved = source
+
+    async def process(target: AsyncQueue) -> None:
+        with reserved:
+            await asyncio.sleep(0)
+            await asyncio.gather(target.put(b"a"), target.put_many([b"b"]))
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            await target.put(b"earlier")
+            task = asyncio.create_task(process(target))
+            await asyncio.sleep(0)
+            unrelated = target.put(b"unrelated")
+            await task
+            await unrelated
+
+    asyncio.run(main())
+    assert len(queue) == 0

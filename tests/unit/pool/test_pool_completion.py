@@ -1,7 +1,10 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import multiprocessing
+import os
 import sqlite3
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -100,3 +103,78 @@ def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
     assert run(rig, handle).done == 1
     for index, reason in enumerate(reasons):
         assert reason in rig.dead()[index].reason
+
+
+def test_errors_in_other_loops_and_in_executors_fail_the_job(rig: Rig) -> None:
+    async def start_task() -> None:
+        await asyncio.wait([asyncio.create_task(fail())])
+
+    async def start_call(divisor: int) -> None:
+        loop, returned = asyncio.get_running_loop(), threading.Event()
+        loop.run_in_executor(None, lambda: returned.wait() / divisor)
+        loop.call_later(0.01, returned.set)
+
+    async def handle_error() -> None:
+        await asyncio.gather(asyncio.to_thread(divmod, 1, 0), return_exceptions=True)
+
+    jobs = {
+        "KeyError": lambda: asyncio.run(start_task()),
+        "ZeroDivisionError": lambda: start_call(0),
+        "ok": lambda: start_call(1),
+        "handled": handle_error,
+        "handled in its own loop": lambda: asyncio.run(handle_error()),
+    }
+    rig.put(*jobs)
+    assert run(rig, lambda value: jobs[value[2]]()).done == 3
+    for index, reason in enumerate(list(jobs)[:2]):
+        assert reason in rig.dead()[index].reason
+
+
+@pytest.mark.parametrize("kind", ["run", "Popen", "Process", "asyncio"])
+def test_a_returned_process_must_have_succeeded(rig: Rig, kind: str) -> None:
+    async def in_loop(command: str) -> object:
+        await (process := await asyncio.create_subprocess_shell(command)).wait()
+        return process
+
+    def handle(value: list[str]) -> object:
+        command = f"exit {value[2]}"
+        if kind == "run":
+            return subprocess.run(command, shell=True, check=False)
+        if kind == "asyncio":
+            return in_loop(command)
+        if kind == "Popen":
+            (child := subprocess.Popen(command, shell=True)).wait()
+            return child
+        process = multiprocessing.get_context("fork").Process(target=os._exit, args=[int(value[2])])
+        process.start()
+        process.join()
+        if not process.exitcode:
+            process.close()
+        return process
+
+    rig.put("3", "0")
+    assert run(rig, handle).done == 1
+    assert "status 3" in rig.dead()[0].reason
+
+
+def test_an_uncommitted_batch_fails_the_job(rig: Rig) -> None:
+    kept: list[mpqueue.Batch] = []
+
+    def append(keep: bool) -> mpqueue.Batch:
+        batch = mpqueue.Queue(rig.directory / "out").batch()
+        batch.append(b"result")
+        kept.extend([batch] * keep)
+        return batch
+
+    async def in_loop(keep: bool) -> None:
+        append(keep)
+
+    jobs = {
+        "kept": lambda: append(True),
+        "kept by a coroutine": lambda: in_loop(True),
+        "dropped in another loop": lambda: asyncio.run(in_loop(False)),
+        "committed": lambda: append(True).commit(),
+    }
+    rig.put(*jobs)
+    assert run(rig, lambda value: jobs[value[2]]()).done == 1
+    assert ["commit" in rig.dead()[index].reason for index in range(3)] == [True] * 3
