@@ -59,17 +59,25 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
     return {**headers, ONCE_ID: key, _CHECK: f"{key}:{_digest(body, headers)}"}
 
 
-def _check_encryption(item: Item[Any], queue: Queue[Any], body: Any) -> None:
-    """Raise ValueError if no consumer of `queue` would be able to decrypt the output."""
-    if queue._encode is None and queue.options.codec.endswith("+aes"):
+def _check_codecs(item: Item[Any], queue: Queue[Any], body: Any) -> None:
+    """Raise ValueError if no consumer of `queue` would be able to read the output correctly."""
+    source, target = item._codec_name, queue.options.codec
+    if queue._encode is None and target.endswith("+aes"):
         raise ValueError(
             f"{queue.path}: the destination is encrypted, but raw=True would bypass the "
             "encryption; open it with its Aes codec"
         )
-    if item._encrypted and isinstance(body, bytes | bytearray | memoryview) and body == item.body:
+    if source == "bytes" or not isinstance(body, bytes | bytearray | memoryview):
+        return
+    if source.endswith("+aes") and body == item.body:
         raise ValueError(
             f"{queue.path}: the body of item {item.id} is ciphertext that only its own queue can "
             "decrypt; open the source with its Aes codec and pass item.value"
+        )
+    if queue._encode is None and target not in ("bytes", source) and body == item.body:
+        raise ValueError(
+            f"{queue.path}: the body of item {item.id} has the codec {source!r}, but the "
+            f"destination has {target!r}; open both queues without raw=True and pass item.value"
         )
 
 
@@ -95,8 +103,8 @@ def put(
     Raises:
         TypeError: The destination is not a `Queue`.
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
-            ciphertext of an encrypted item. Also raised if this delivery of `item` has already put
-            the same `part` into `queue`.
+            item's stored body and the destination has a different codec or could not decrypt it.
+            Also raised if this delivery of `item` has already put the same `part` into `queue`.
         MpqueueError: The put or the flush failed.
 
     Example:
@@ -111,7 +119,7 @@ def put(
             f"the destination must be an mpqueue.Queue, not {type(queue).__name__}; "
             "for an AsyncQueue, pass its `queue` attribute"
         )
-    _check_encryption(item, queue, body)
+    _check_codecs(item, queue, body)
     # Use the UUID that a queue shares with its backups, so that restoring the destination from a
     # backup does not change the `once-id` headers.
     destination = queue._files_uuid
@@ -162,7 +170,8 @@ def forward(
     Raises:
         TypeError: The destination is not a `Queue`.
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
-            ciphertext of an encrypted item. Nothing was put or acked.
+            item's stored body and the destination has a different codec or could not decrypt it.
+            Nothing was put or acked.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
 
     Example:

@@ -73,8 +73,8 @@ class StoreItem(Generic[T]):
         """The number of attempts, including this delivery. A peek does not count as one."""
 
     @property
-    def _encrypted(self) -> bool:
-        return self._consumer.queue._cipher is not None
+    def _codec_name(self) -> str:
+        return self._consumer.queue._codec_name
 
     @property
     def body(self) -> bytes:

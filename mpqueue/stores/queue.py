@@ -146,6 +146,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             with contextlib.suppress(OptionsMismatch):  # Reported below.
                 found = registry.recorded(stored, self.path)
         name = "bytes" if found is None else found.name
+        self._codec_name: str = name
         if stored and name != stored:
             raise OptionsMismatch(
                 f"{self.path}: the queue has codec = {stored!r}, not {name!r}; pass that codec"

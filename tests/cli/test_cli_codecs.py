@@ -1,5 +1,6 @@
 """The command line stores only bodies that the queue's codec can decode."""
 
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from forked_cli import run_cli
 from mpqueue.cli import main
 
 Run = Callable[..., tuple[int, str, str]]
@@ -55,3 +57,40 @@ def test_a_copy_keeps_the_codec_and_every_body(
         with mpqueue.Queue(tmp_path / name, raw=True) as copy:
             assert (copy.options.codec, values(copy)) == (codec, [b"[1]", b"not JSON"])
         mpqueue.destroy(tmp_path / name)
+
+
+@pytest.mark.parametrize("codec", ["msgpack", "unsafe-pickle"])
+@pytest.mark.parametrize("target", ["put", "import"])
+def test_a_body_of_another_codec_is_refused(
+    spool: Path, tmp_path: Path, run: Run, target: str, codec: str
+) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put(1)
+    lines = run("peek", spool, "--jsonl")[1]
+    with mpqueue.Queue(tmp_path / "copy", codec=codec) as copy:
+        code, _, error = run(target, copy.path, "--jsonl", stdin=lines)
+        assert (code, len(copy)) == (2, 0)
+        assert "has the codec 'json'" in error
+
+
+def test_exec_names_the_codec(spool: Path) -> None:
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put(1)
+    result = run_cli("exec", spool, "--jsonl", "--until-empty", "--", "cat")
+    assert b'"body_codec": "json"' in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("codec", "form", "moved"),
+    [("msgpack", "--lines", []), ("msgpack", "--frame=u32", []), ("json", "--lines", [1, 2])],
+)
+def test_a_pipe_moves_items_only_to_the_same_codec(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, codec: str, form: str, moved: list
+) -> None:
+    command = [sys.executable, "-m", "mpqueue", "get", spool, "-n", "all", form]
+    with mpqueue.Queue(spool, codec="json") as a, mpqueue.Queue(tmp_path / "b", codec=codec) as b:
+        a.put_many([1, 2])
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as get:
+            monkeypatch.setattr(sys, "stdin", get.stdout)
+            code = main(["put", str(b.path), form])
+        assert (code, values(b), len(a)) == (0 if moved else 2, moved, 2 - len(moved))

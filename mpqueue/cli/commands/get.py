@@ -139,6 +139,8 @@ class _ItemWriter:
         self._encode = framing.encoder(form, consumer.queue.uuid, **fields)
         self._reader = stdout_pipe.Reader()
         self._reader.announce(form)
+        if self._reader.is_pipe and fields:
+            pipe_format.announce_codec(self._reader.descriptor, fields["body_codec"])
         if self._reader.is_pipe:
             pipe_format.announce_source(self._reader.descriptor, consumer.queue.uuid)
         self._policy = policy

@@ -93,7 +93,7 @@ def run(args: argparse.Namespace) -> int:
         if foreign is not None:
             batches = _entries(foreign, queue.options.codec)
         else:
-            batches = framing.decodable(batches, queue.options.codec, args.skip)
+            batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), args.skip)
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
         importer = _Importer(queue, args.skip, args.allow_plaintext, piped, args.stall_timeout)
         # Collect garbage less often, because the entries form no reference cycles.

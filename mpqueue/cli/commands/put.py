@@ -210,7 +210,8 @@ def run(args: argparse.Namespace) -> int:
                 batches = framing.read_batches(
                     sys.stdin.fileno(), form, max_size, key_from, keyed, own
                 )
-            for entries in framing.decodable(batches, queue.options.codec):
+            stdin = sys.stdin.fileno() if args.file is None else None
+            for entries in framing.decodable(batches, queue.options.codec, stdin):
                 if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 writer.put(entries)

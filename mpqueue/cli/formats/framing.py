@@ -61,7 +61,7 @@ class Entry(NamedTuple):
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
-    Unlike `codec`, it does not have to match the codec of the destination queue.
+    Unlike `codec`, it also allows a destination queue that stores plain bytes.
     """
     id: bytes = b""
     """The text of the item ID that is packed in `metadata.origin`."""
@@ -347,24 +347,39 @@ def options_for(
     return options, itertools.chain([first], batches)
 
 
-def decodable(batches: Iterator[list[Entry]], codec: str, skip: int = 0) -> Iterator[list[Entry]]:
-    """Yield the batches, and raise UsageError at the first body that `codec` cannot decode.
+def decodable(
+    batches: Iterator[list[Entry]], codec: str, descriptor: int | None, skip: int = 0
+) -> Iterator[list[Entry]]:
+    """Yield the batches, and raise UsageError at the first body that is not valid for `codec`.
 
-    The entries before that body are yielded first. These entries are not checked: the first `skip`,
-    those whose `body_codec` matches `codec`, and those with a `codec` of their own, which the
-    caller passes to `check_codec`. Nothing is checked if `codec` is "bytes", unsafe, unknown or not
-    installed.
+    The entries before that body are yielded first. A body is invalid if a different codec encoded
+    it, according to its `body_codec` or to the `mpqueue get` that writes to the pipe `descriptor`.
+    A body of unknown origin is decoded as a test, unless `codec` is unsafe, unknown or not
+    installed. The codec "bytes" accepts every body.
+
+    The first `skip` entries are not checked. Neither are those with a `codec` of their own, which
+    the caller passes to `check_codec`.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec)
-    if decode is None:
+    if name == "bytes":
         yield from batches
         return
+    remedy = "use a queue with the same codec, or convert the values in Python"
     number = 0
     for entries in batches:
+        if descriptor is not None and pipe_format.has_other_codec(descriptor, name):
+            raise UsageError(
+                f"`mpqueue get` reads a queue whose codec is not {name!r}; {remedy}. The unread "
+                "items stay in their queue"
+            )
         for index, entry in enumerate(entries):
             number += 1
+            if number <= skip or entry.codec is not None or entry.body_codec == name:
+                continue
             try:
-                if number > skip and entry.codec is None and entry.body_codec != name:
+                if entry.body_codec not in (None, "bytes"):
+                    raise ValueError(f"it has the codec {entry.body_codec!r} ({remedy})")
+                if decode is not None:
                     decode(entry.body)
             except Exception as error:
                 yield entries[:index]

@@ -168,10 +168,8 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 def codec_field(codec: str) -> dict[str, str]:
     """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
 
-    The field names the codec of the bodies in JSON output. `get` writes it instead of the `codec`
-    field, which would make `put` refuse an item if the destination has a different codec. Such an
-    item could be lost, because a filter between the two commands reads ahead, and `get` then acks
-    the item before `put` refuses it.
+    `put` and `import` refuse such a body if the destination would decode it with another codec.
+    Unlike the `codec` field of an export, the field allows a destination that stores plain bytes.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

@@ -17,6 +17,7 @@ import contextlib
 import fcntl
 import os
 import struct
+import zlib
 
 from mpqueue.cli.support.exit_codes import UsageError
 
@@ -41,6 +42,8 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_CODECS = 1 << 61
+_CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
 _FLOCK = struct.Struct("hhqqi4x")
 
@@ -58,6 +61,23 @@ def announce_source(descriptor: int, uuid: str) -> None:
 def comes_from(descriptor: int, uuid: str) -> bool:
     """Return whether `get` writes the items of the queue `uuid` to the pipe."""
     return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
+
+
+def announce_codec(descriptor: int, codec: str) -> None:
+    """Announce that `codec` encoded the bodies that this process writes to a pipe."""
+    _lock(descriptor, _codec_offset(codec) + os.getpid())
+
+
+def has_other_codec(descriptor: int, codec: str) -> bool:
+    """Return whether a writer of the pipe has announced a codec other than `codec`."""
+    own, end = _codec_offset(codec), _CODECS + _CODEC_SLOTS * _PIDS
+    after = own + _PIDS
+    return _locked(descriptor, _CODECS, own - _CODECS) or _locked(descriptor, after, end - after)
+
+
+def _codec_offset(codec: str) -> int:
+    # The first and last slots are unused, so that the ranges on both sides are never empty.
+    return _CODECS + (1 + zlib.crc32(codec.encode())) * _PIDS
 
 
 def _lock(descriptor: int, offset: int) -> None:

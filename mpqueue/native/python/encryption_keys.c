@@ -5,22 +5,31 @@
  * I1. The encryption keys themselves stay in Python and are never passed to the core. */
 #include "python/module.h"
 
-bool handle_is_encrypted(const struct handle *handle)
+static struct mpq_options options_of(const struct handle *handle)
 {
-    static const char suffix[] = "+aes";
-    const size_t tail = sizeof suffix - 1;
     struct mpq_options options;
     if (handle->closing)
         options = handle->last_options;
     else
         mpq_options_get(handle->queue, &options);
+    return options;
+}
+
+bool handle_is_encrypted(const struct handle *handle)
+{
+    static const char suffix[] = "+aes";
+    const size_t tail = sizeof suffix - 1;
+    const struct mpq_options options = options_of(handle);
     const size_t length = strnlen(options.codec, sizeof options.codec);
     return length >= tail && memcmp(options.codec + length - tail, suffix, tail) == 0;
 }
 
-PyObject *item_get_encrypted(PyObject *object, void *Py_UNUSED(closure))
+PyObject *item_get_codec_name(PyObject *object, void *Py_UNUSED(closure))
 {
-    return PyBool_FromLong(handle_is_encrypted(((struct item_object *)object)->role->handle));
+    const struct mpq_options options = options_of(((struct item_object *)object)->role->handle);
+    const size_t length = strnlen(options.codec, sizeof options.codec);
+    return length ? PyUnicode_FromStringAndSize(options.codec, (Py_ssize_t)length)
+                  : PyUnicode_FromString("bytes");
 }
 
 static PyObject *keys_tuple(const struct mpq_meta_info *info)

@@ -712,7 +712,7 @@ static PyGetSetDef item_attributes[] = {
      "A new dict containing the item's headers, which is empty if there are none.", NULL},
     {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
-    {"_encrypted", item_get_encrypted, NULL, "Whether the item's queue is encrypted.", NULL},
+    {"_codec_name", item_get_codec_name, NULL, "The codec name of the item's queue.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
     {"settled", item_get_settled, NULL,

@@ -516,7 +516,7 @@ PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
 
 /* Returns true if the queue's codec encrypts items, whether or not this handle has the key. */
 bool handle_is_encrypted(const struct handle *handle);
-PyObject *item_get_encrypted(PyObject *object, void *closure);
+PyObject *item_get_codec_name(PyObject *object, void *closure);
 PyObject *module_read_meta(PyObject *module, PyObject *path);
 PyObject *queue_encryption_keys(PyObject *object, PyObject *ignored);
 PyObject *queue_add_encryption_key(PyObject *object, PyObject *args);

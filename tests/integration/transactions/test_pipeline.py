@@ -232,3 +232,22 @@ def test_copied_headers_do_not_make_a_duplicate(pair: Pair, spool: Path, encrypt
         queue.put("explicit", headers={**first.headers, "once-id": "mine"})
         child, explicit = consumer.reserve_many(2)
         assert (pipeline.identity(child), pipeline.identity(explicit)) == (child.id, "mine")
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_a_body_is_not_forwarded_to_another_codec(tmp_path: Path, store: bool) -> None:
+    kind, place = (StoreQueue, MemoryStore()) if store else (mpqueue.Queue, tmp_path / "source")
+    for codec in "json", "msgpack":
+        mpqueue.Queue(tmp_path / codec, codec=codec).close()
+    with (
+        kind(place, codec="json") as source,
+        source.consumer() as consumer,
+        mpqueue.Queue(tmp_path / "json", raw=True) as same,
+        mpqueue.Queue(tmp_path / "msgpack", raw=True) as other,
+    ):
+        source.put(1)
+        item = _one(consumer)
+        with pytest.raises(ValueError, match="has the codec 'json'"):
+            pipeline.forward(item, other, item.body)
+        pipeline.forward(item, same, item.body)
+        assert (len(source), len(same), len(other)) == (0, 1, 0)

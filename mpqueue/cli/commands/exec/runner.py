@@ -27,7 +27,7 @@ from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import exit_codes, output
+from mpqueue.cli.support import exit_codes, key_file, output
 from mpqueue.cli.support.supervision import ServiceMonitor
 from mpqueue.exceptions import CodecError
 
@@ -206,7 +206,8 @@ class Runner(Supervisor):
             return list(bodies.values())
         # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
         # the decrypted items in an unencrypted queue.
-        fields = {"codec": str(self.queue.options.codec)} if self._args.key_file else {}
+        codec = str(self.queue.options.codec)
+        fields = {"codec": codec} if self._args.key_file else key_file.codec_field(codec)
         encode = framing.encoder(form or "lines", self.queue.uuid, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
