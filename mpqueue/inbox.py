@@ -183,7 +183,8 @@ class Inbox:
             if any(item.settled for item in held):
                 raise TransactionError("an item is already settled; pass only reserved items")
             if len(self._acked) >= _PRUNE_EVERY:
-                with contextlib.suppress(Poisoned):  # Keep the markers until acks are durable.
+                # A poisoned queue cannot make acks durable, so the markers must be kept.
+                with contextlib.suppress(Poisoned):
                     self.prune()
             with self._database.transaction(lambda: self._complete(held, fresh)):
                 for item in list(held):
@@ -197,7 +198,9 @@ class Inbox:
                 before = uncommitted.puts_started()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
-                if not any(item.settled for item in held):  # An acked item needs the commit.
+                # Refuse to commit while a put is unfinished, unless the block has settled an item.
+                # An acked item is never redelivered, so its effect must be committed.
+                if not any(item.settled for item in held):
                     uncommitted.refuse_uncommitted(before)
                 if 0 < pending.reached < len(pending):
                     raise UnsettledItem(
@@ -306,7 +309,9 @@ class Inbox:
         try:
             self._consumer.ack(item)
         except StaleItem:
-            return  # The next delivery will find the marker.
+            # The item will be redelivered, and its marker will then identify it as already
+            # processed.
+            return
         key, name, seq = identity(item), item.id, item.seq
         original = name.startswith(self._consumer.queue.uuid) and name.endswith(f":{seq}")
         self._acked.append(_Acked(key, seq, key != name, original and seq >= self._first_new))

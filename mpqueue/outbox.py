@@ -521,7 +521,7 @@ class Relay:
         ticket = self._queue._claim(data, _with_identity(key, data, stored), timeout)[1]
         self.relayed += 1
         self._put.add(key)
-        if ticket == 0:  # The next segment must be prepared.
+        if ticket == 0:  # A ticket of 0 asks the caller to preallocate the next segment.
             self._queue._await_flush(0)
 
     def _finish(self, done: dict[str, int], refused: list[tuple[str, int]]) -> None:

@@ -125,7 +125,8 @@ class DeadLetters(Generic[T]):
                 with suppress(QueueRemoved):
                     cached.close()
         if owner.closed:
-            if owner._dead is not None:  # Another thread may have opened it during close().
+            # Another thread may have opened the dead-letter queue while the owner was closing.
+            if owner._dead is not None:
                 owner._dead.close()
         elif owner._dead is None or owner._dead.closed:
             owner._dead = None

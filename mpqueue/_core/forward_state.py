@@ -38,7 +38,7 @@ SYNC_S = 1.0
 MAX_SPANS = 1 << 16
 """The number of separate ranges of sent items that the ledger keeps. Older ones are summarized."""
 
-# The journal is rewritten when it exceeds twice its size after the last rewrite by this many bytes.
+# The journal is rewritten when it grows to twice its size after the last rewrite, plus this margin.
 _REWRITE_BYTES = 1 << 16
 
 
@@ -86,8 +86,8 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:
-            # The saved bases may be out of date, so clear them. This can make the forwarder resend
-            # more records, but cannot make it skip any.
+            # The ledger's saved bases (see ledger.Base) may be out of date, so clear them. This can
+            # make the forwarder resend more records, but cannot make it skip any.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._behind = False  # Whether the file lacks a change because the disk was full.

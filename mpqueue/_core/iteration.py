@@ -25,7 +25,8 @@ T = TypeVar("T", default=bytes)
 
 __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 
-_CHECK_INTERVAL_S = 0.1  # How often a waiting loop checks the items that the caller has kept.
+# How often a waiting loop checks the items that the caller has not settled yet.
+_CHECK_INTERVAL_S = 0.1
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
 
@@ -170,8 +171,9 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            # This timeout applies only to an unfinished put. If the pass is waiting because an item
-            # is being retried alone, the consumer enforces its own time limit.
+            # The timeout applies only while drain() waits for an unfinished put. While it waits for
+            # a suspect that is being retried in isolation, the consumer enforces its own time
+            # limit.
             if not isolating:
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:

@@ -393,7 +393,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if sizing.is_full(free, backlog, depth) or self._free_on_disk(now, options) < frame:
             return True
         # A few small, slow items can keep every segment file in use. Their size says little about
-        # the next item, so test that limit with the average size of all items ever put.
+        # the next item, so check max_segments with the average size of all items ever put.
         average = sizing.average_frame(backlog, depth)
         limited_by_segments = (
             now["segments"] >= options.max_segments - 1

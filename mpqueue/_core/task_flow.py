@@ -104,12 +104,13 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         if follows_yield(each) and not flow.yields_constant(each.offset)
     }
     if not gets:
-        # No get() was seen in this function, so assume that each iteration of its loop receives one
-        # value from other code.
+        # This function was not seen to call get(), so assume that it receives one value from other
+        # code in each iteration of its loop.
         head = min(flow.reachable([done]), default=done)
         earlier = {each for each in yields if each < head}
         gets = {0 if head >= done or (earlier and earlier == yields) else head}
-    # The compiler copies a `finally` clause for each way to enter it.
+    # The compiler duplicates a `finally` clause for each way of entering it, so one task_done()
+    # call in the source can appear at several offsets.
     copies = flow.copies(done)
     if done in flow.reachable(yields & flow.reachable(gets, gets | copies), gets):
         return Verdict.YIELDS

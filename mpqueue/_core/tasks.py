@@ -51,8 +51,9 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# get() pauses once this many acks are deferred, or they have been deferred for this long. A short
-# lease lowers the time limit, and both limits double after a pause that did not help.
+# An ack is deferred while it is unknown which item a task_done() call has finished. get() pauses
+# once this many acks are deferred, or they have been deferred for this long. A short lease lowers
+# the time limit, and both limits double after a pause that did not help.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -143,9 +144,9 @@ def _choose(same: list[_Delivery]) -> _Delivery:
     """
     candidates = [each for each in same if each.thread == get_ident()] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
-    # If a lease expired, the same item has been delivered more than once. Point all of those
-    # deliveries at the chosen one, so that each of their task_done() calls succeeds. None can be
-    # rejected as stale, because there is no way to tell which caller has the expired delivery.
+    # If a lease expired, the same item has been delivered more than once. There is no way to tell
+    # which caller has the expired delivery, so make all of them refer to the chosen delivery. Each
+    # of their task_done() calls then succeeds.
     for each in candidates:
         if each.item.seq == chosen.item.seq:
             each.item = chosen.item
@@ -185,11 +186,13 @@ class Tasks(FastTasks):
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
         self._owed: dict[int, int] = {}
         self._this_thread = _PerThread()
-        self._interrupted: dict[int, Any] = {}  # Items that stay in flight unacked, by seq.
+        # Items whose work may have been interrupted, by seq. They stay in flight and are not acked.
+        self._interrupted: dict[int, Any] = {}
         # The threads that got an item and are not in get() now, each with the value of `delivered`
         # at that time.
         self._workers: dict[int, int] = {}
-        self._puts_started: dict[int, int] = {}  # The count at the last get() of each thread.
+        # For each thread, the value of uncommitted.puts_started() at its last get().
+        self._puts_started: dict[int, int] = {}
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
@@ -360,8 +363,11 @@ class Tasks(FastTasks):
         """
         self._leave_fast_path()
         self._workers.pop(get_ident(), None)
-        self._this_thread.interrupts = interrupts()  # Ctrl-C in get() interrupts no item's work.
-        # A coroutine may go on to wait in another thread, as in `await to_thread(q.get)`.
+        # Update the count of interrupts, so that a Ctrl-C during get() is not mistaken for an
+        # interruption of an item's work.
+        self._this_thread.interrupts = interrupts()
+        # Record the call stack, except in an event loop. There, the coroutine may repeat the get()
+        # in another thread, as in `await to_thread(q.get)`.
         in_loop = call_stack.running_loop() is not None
         self._this_thread.failed_get = None if in_loop else _application_stack()
 
@@ -440,7 +446,8 @@ class Tasks(FastTasks):
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()
             simple = sole and sole[1] == thread and found is None
-            # If this thread has several unfinished items, a put may belong to one of the others.
+            # Refuse to finish the item while a put is unfinished, but only if this thread has
+            # exactly one item. With several items, the put may belong to another one.
             if simple or (found is None and self._owed.get(thread) == 1):
                 uncommitted.refuse_uncommitted(self._puts_started[thread])
             if sole and simple and (value is ... or value is sole[0].value):

@@ -139,7 +139,8 @@ async def _result_of(value: object) -> object:
 def _result_or_error(get: Callable[[], object]) -> object:
     try:
         return get()
-    except BaseException as error:  # An asyncio future cannot carry every type of exception.
+    except BaseException as error:
+        # Return the exception as a value, because an asyncio future cannot carry every type.
         return error
 
 
@@ -185,8 +186,9 @@ async def _wait_with_tasks(result: object) -> object:
     for task in filter(_has_unseen_error, tasks):
         task.result()
     if pending:
-        # The tasks are not canceled. If one belongs to a connection that was opened on first use,
-        # the connection keeps working and the next attempt succeeds.
+        # Fail the job without canceling the tasks. A task may belong to a connection that the
+        # handler opened on first use. That connection then keeps working, and the next attempt
+        # succeeds.
         name = "a run_in_executor() call"
         if isinstance(task := pending[0], asyncio.Task):
             name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"

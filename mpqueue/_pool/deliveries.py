@@ -71,7 +71,8 @@ class Deliveries:
         self._options = consumer.queue.options
         # The dead-letter reason of each rejected item for which there was no space, by item ID.
         self._rejected: dict[str, str] = {}
-        self._idle_rejects = 0  # Failures to dead-letter in a row while no other job could run.
+        # The number of consecutive failures to dead-letter an item while no other job could run.
+        self._idle_rejects = 0
         self._dead_before = consumer.queue.stats().dead_items
 
     def close(self) -> None:
@@ -129,9 +130,9 @@ class Deliveries:
         with contextlib.suppress(Sealed):
             if self.consumer.next_delay() is not None:
                 return False
-            # The items that are waiting to be dead-lettered count as delayed. So do unflushed
-            # delayed items, which the consumer sees only after a flush. A checkpoint flushes them,
-            # and repeats any failed move after it has reclaimed the space of the acked items.
+            # `delayed_items` includes items that are waiting to be dead-lettered, and delayed items
+            # that the consumer cannot see until they are flushed. A checkpoint handles both. It
+            # flushes the queue, reclaims the space of acked items and retries any failed move.
             if stuck := queue.stats().delayed_items:
                 self.consumer.checkpoint()
                 if self.consumer.next_delay() is not None:
@@ -164,7 +165,7 @@ class Deliveries:
                 self._ack(items)
         except Exception as error:
             self.release(self._gate.abandon())
-            # After a signal, the exit status must report the signal rather than the lost reader.
+            # After a signal, the exit status must report the signal rather than the broken pipe.
             self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
         return self._gate.holding
 
@@ -258,7 +259,8 @@ class Deliveries:
             )
         elif self._policy.until_empty:
             stats, rejected = self.consumer.queue.stats(), len(self._rejected)
-            # Delayed items may be retries that are due soon, or may await dead-lettering too.
+            # Ignore delayed items here. They may be retries that are due soon, but they may also be
+            # waiting to be dead-lettered.
             idle = stats.ready_items + stats.reserved_items <= rejected
             self._idle_rejects = self._idle_rejects + 1 if idle else 0
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:

@@ -123,7 +123,8 @@ def _run_jobs(
             if uncommitted.puts_started() != before:
                 uncommitted.refuse_uncommitted(before)
             files.flush()
-            # Searching the heap for compressed files is slow, so do it only after a new file.
+            # Searching the heap for compressed files is slow, so search only after the first job or
+            # after a job that left a file open.
             if (first or files.left_open) and (path := output.compressed_file()):
                 end.send(Report("compressing", cause=path))
             first = False

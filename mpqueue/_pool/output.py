@@ -78,7 +78,8 @@ def compressed_file() -> str:
     """
     found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
     for file in found:
-        with contextlib.suppress(AttributeError, OSError):  # It may write to memory.
+        # A compressor that writes to memory has no descriptor.
+        with contextlib.suppress(AttributeError, OSError):
             return linux.descriptor_path(file.fileno())
     return ""
 

@@ -94,8 +94,10 @@ class Scheduler(Supervisor):
             yield worker.channel.fileno(), select.POLLIN, activate
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
-            # Do not wake up for the marker of each short job that prints nothing. If the first
-            # output fills the pipe, the worker waits until its batch is recalled.
+            # A worker writes a marker to its stdout pipe after every job. To avoid waking up for
+            # each marker, do not poll the pipe of a busy worker that has never printed anything. If
+            # its first output fills the pipe, the worker blocks until the supervisor recalls the
+            # batch (see Worker.recall()).
             if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):
                 yield from worker.stdout.poll_targets()
 

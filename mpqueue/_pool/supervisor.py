@@ -30,7 +30,8 @@ from mpqueue.exceptions import ConsumerBusy
 PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
 
 _ROLE_POLL_S = 0.1
-_DEFERRED_POLL_S = 0.01  # The kernel has no event for data leaving a pipe.
+# How often to check whether output has been read. The kernel has no event for data leaving a pipe.
+_DEFERRED_POLL_S = 0.01
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
 
 

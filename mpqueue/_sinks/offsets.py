@@ -125,8 +125,9 @@ class Sequencer:
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
         if _is_delayed(item) or (offset <= self._last and not self._was_sent(offset)):
-            # Move a delayed item even if no later item has overtaken it. If it stayed in place, the
-            # sink offset would not show after a crash whether it had been sent or overtaken.
+            # Move a delayed item to the tail even if no later item has been sent yet. If the item
+            # stayed in place and the sink offset passed it, a consumer that restarts after a crash
+            # could not tell whether the item had been sent.
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:

@@ -296,7 +296,8 @@ class RotatingFile:
             self._resuming = True
             with contextlib.suppress(OSError):
                 found = os.pread(self._fd, len(data) + 1, self._size)
-                if found and data.startswith(found):  # No other program has appended.
+                # Undo the partial write, unless another program has appended to the file.
+                if found and data.startswith(found):
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
         self._commit(data, last)

@@ -98,7 +98,8 @@ def _awaiting_task(future: Any, timeout: float) -> Any:
     """
     deadline = time.monotonic() + timeout
     while (wrapper := _wrapper(future)) is None:
-        # Only the futures of asyncio's own executor are certain to be wrapped.
+        # Wait only in a thread of asyncio's own executor. For any other executor, asyncio may never
+        # wrap the future.
         if not (threading.current_thread().name.startswith("asyncio_") and _pause(deadline)):
             return None
     asyncio: Any = sys.modules["asyncio"]

@@ -28,7 +28,9 @@ _PRUNE_MIN = 16
 class _Puts(dict[int, tuple[int, Sized]]):
     """The number and `pending` object of each put, oldest first and keyed by id(pending)."""
 
-    owner = 0  # A new task inherits its creator's object, and must not use it.
+    # Identifies the task or thread that owns this object. A new task inherits the object from its
+    # creator, and must not use it.
+    owner = 0
     prune_at = _PRUNE_MIN
 
 

@@ -260,7 +260,9 @@ class AsyncQueue(Generic[T]):
             await turn
             if (claimed := try_now()) is not None:
                 return claimed
-            wait = 0.0  # Later puts that time out must learn promptly that the queue is full.
+            # Make the first try without waiting, so that report_full() below promptly tells the
+            # puts behind this one that the queue is full.
+            wait = 0.0
             while True:
                 job = self._threads.start(claim, wait)
                 try:
@@ -272,7 +274,8 @@ class AsyncQueue(Generic[T]):
                     coordinator.report_full(error)
         finally:
             if job is not None and not job.done():
-                job.add_done_callback(leave)  # The thread of a canceled put may still write.
+                # Keep the turn until the thread ends, because it may still publish the item.
+                job.add_done_callback(leave)
             else:
                 leave(job)
 

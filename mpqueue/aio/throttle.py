@@ -34,7 +34,8 @@ class Throttle:
     def wait(self) -> asyncio.Future[None]:
         """Return a future that completes when the caller is admitted."""
         loop = asyncio.get_running_loop()
-        if loop is not self._loop:  # The previous loop may never run its callback.
+        # Start afresh in a new event loop, because the previous loop may never call _release().
+        if loop is not self._loop:
             self._loop, self._waiting = loop, deque()
         if not self._waiting:
             loop.call_soon(self._release, loop, self._waiting)

@@ -153,7 +153,8 @@ class _Session:
         self.head = head
         self.cipher = cipher
         # The number of items that this key may still encrypt. Concurrent threads may exceed the
-        # limit slightly, which barely changes the probability of a repeated nonce (E2).
+        # limit slightly, which barely changes the probability of a repeated nonce (see E2 in the
+        # module docstring).
         self.left = SESSION
 
 

@@ -163,7 +163,8 @@ def _check_fields(sent: object, received: object) -> None:
                 )
             _check_fields(field, received[name])
     elif isinstance(sent, list) and isinstance(received, list):
-        # A set can have fewer elements than were sent, so repeat them to check every sent one.
+        # The decoded set can have fewer elements than were sent. Cycle through them, so that every
+        # element that was sent is checked.
         for pair in zip(sent, itertools.cycle(received)):
             _check_fields(*pair)
     elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:

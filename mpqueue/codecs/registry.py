@@ -197,7 +197,7 @@ def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecEr
         "Call ack() to discard it, dead_letter() to move it to the dead-letter queue, or nack() "
         "to return it to the queue"
     )
-    if item.settled:  # This includes items returned by peek().
+    if item.settled:  # An item from peek() also counts as settled.
         advice = "The item is not in flight; if it is the next item, call skip() to discard it"
     failure = CodecError(
         f"{path}: item {item.id} cannot be decoded as {name!r}: {type(error).__name__}: {error}. "

@@ -132,7 +132,8 @@ class Backend(BaseTaskBackend):
         key = (self.alias, name)
         if key not in _handles:
             queue = self._open(name)
-            if _handles.setdefault(key, queue) is not queue:  # Another thread was faster.
+            # Another thread has opened the same queue in the meantime.
+            if _handles.setdefault(key, queue) is not queue:
                 queue.close()
         return _handles[key]
 

@@ -112,7 +112,8 @@ def _call(result: TaskResult) -> None:
     task_started.send_robust(sender, task_result=result)
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
     try:
-        # Task.call() would cancel the asyncio tasks that an `async def` task leaves running.
+        # Call the function directly. Task.call() would cancel the asyncio tasks that an `async def`
+        # task leaves running.
         value = result.task.func(*context, *result.args, **result.kwargs)
         value = completion.finish(value, async_to_sync(_await))
     except Retry:
@@ -121,7 +122,8 @@ def _call(result: TaskResult) -> None:
     except BaseException as error:
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
-        _finish(sender, result, TaskResultStatus.FAILED)  # Django logs the current exception.
+        # Send the signal inside the `except` clause, because Django logs the current exception.
+        _finish(sender, result, TaskResultStatus.FAILED)
         raise
     object.__setattr__(result, "_return_value", value)
     _finish(sender, result, TaskResultStatus.SUCCESSFUL)

@@ -27,7 +27,8 @@ from mpqueue.reader.frame import (
 from mpqueue.reader.segment import SegmentFile, open_segment
 
 _HEADER = struct.Struct("<QQIHHQQQ")
-_LINK = struct.Struct("<B7xQIHH")  # The fields of a header that lead to the next frame.
+# The fields of a frame header that are needed to find the next frame.
+_LINK = struct.Struct("<B7xQIHH")
 _SCAN_BYTES = 4 << 20
 
 

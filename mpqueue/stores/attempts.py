@@ -20,7 +20,8 @@ from mpqueue.stores.base import Op
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of, scan
 
 SEPARATE_FROM = 3  # From this attempt on, items that fail together get different delays.
-_UNCONFIRMED = 1 << 31  # A flag in the stored count.
+# Set in a stored attempt count if the latest attempt is unconfirmed (see the module docstring).
+_UNCONFIRMED = 1 << 31
 
 
 def load(queue: stores.StoreQueue[Any]) -> tuple[dict[int, int], set[int]]:

@@ -209,8 +209,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         queue = self.queue
         with self._lock:
-            # Reorder only if attempts are unlimited. Otherwise, an item that keeps crashing the
-            # consumer becomes a dead letter.
+            # Reorder only if attempts are unlimited. With max_attempts, reordering is unnecessary,
+            # because an item that keeps crashing the consumer becomes a dead letter.
             if queue.max_attempts is None:
                 if not attempts.failed_repeatedly(queue, count):
                     return False
@@ -254,7 +254,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     self._check()
                     ops = self._attempt_writes([item for item in items if self._has(item)])
                 if ops:
-                    with suppress(NoSpace):  # The attempts are then counted only in memory.
+                    with suppress(NoSpace):  # On a full disk, count the attempts only in memory.
                         queue._commit_or_raise(ops, False)
             except BaseException:
                 with self._lock:

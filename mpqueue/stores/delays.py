@@ -21,7 +21,8 @@ class Delays:
 
     def __init__(self) -> None:
         self._due: dict[int, float] = {}
-        self._heap: list[tuple[float, int]] = []  # This may contain discarded items.
+        # A heap of (due time, seq). It may also contain items that are no longer delayed.
+        self._heap: list[tuple[float, int]] = []
         self._offset = 0.0  # The Unix time minus the monotonic time.
 
     def __len__(self) -> int:

@@ -24,7 +24,9 @@ from collections.abc import Mapping
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
-_TURN_S = 2.0  # After this time, a turn ends with its current suspect.
+# A turn is a period in which suspects are delivered before unread items. Once it has lasted this
+# long, no further suspect is delivered in it.
+_TURN_S = 2.0
 _DOUBLINGS_MAX = 8
 _EXCLUSION_FACTOR = 6
 
@@ -48,7 +50,8 @@ class Isolation:
         # wait for that suspect.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
-        self._long_job: tuple[int, object] = (0, object())  # In flight when that wait ended.
+        # The seq and delivery of an item that was still in flight when suspects stopped waiting.
+        self._long_job: tuple[int, object] = (0, object())
         self._turn_began = 0.0  # When the first suspect of the current turn was delivered, or 0.
         self._next_turn = 0.0  # Until this time, unread items go before suspects.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
@@ -120,7 +123,8 @@ class Isolation:
             self._suspect, self._wait_end = 0, 0.0
             return _time_limit(extra)
         self._suspect, self._extra = seq, extra
-        # A suspect that is not alone blocks only briefly, which keeps other items out of its batch.
+        # If other items are still in flight, pause deliveries only briefly. That is enough to keep
+        # further items out of the suspect's batch.
         self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
         self._turn_began = self._turn_began or now
         self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)

@@ -63,7 +63,8 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        self._puts_started = 0  # The latest append to a batch before the `with` block.
+        # The value of uncommitted.puts_started() when the `with` block began.
+        self._puts_started = 0
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._value: tuple[T] | None = None

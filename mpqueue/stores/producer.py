@@ -385,7 +385,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 self._wants_space = True
                 woken = self._space.wait(POLL_S if left is None else min(left, POLL_S))
                 if left is None and not woken:
-                    self._state_lock.release()  # _put_blocked() reads the queue statistics.
+                    # Release the lock, because _put_blocked() needs it to read the queue
+                    # statistics.
+                    self._state_lock.release()
                     try:
                         self._put_blocked()
                     finally:

@@ -16,7 +16,8 @@ class Put:
         self.error: BaseException | None = None
         self.names: list[bytes] = []  # The hashes of the new deduplication keys.
         self.seqs: list[int] = []  # In a keyed put, the sequence number for each input item.
-        # For each duplicate, by index, the put of its original if that is not committed yet.
+        # Maps the index of each duplicate to the put of the original item, if that put is
+        # uncommitted.
         self.before: dict[int, Put] = {}
 
     @property

@@ -143,7 +143,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             raise OptionsMismatch(f"{self.path}: the items are not encrypted; do not use Aes")
         stored = (self.store.get(entries.CODEC) or b"").decode()
         if found is None and stored not in ("", "bytes"):
-            with contextlib.suppress(OptionsMismatch):  # Reported below.
+            # If the recorded codec cannot be loaded, the check below reports the mismatch.
+            with contextlib.suppress(OptionsMismatch):
                 found = registry.recorded(stored, self.path)
         name = "bytes" if found is None else found.name
         self._codec_name: str = name

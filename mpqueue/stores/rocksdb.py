@@ -30,7 +30,8 @@ def _why_no_queue(rocks: Any, path: str) -> str | None:
     options = rocks.Options(raw_mode=True)
     if others := set(rocks.Rdict.list_cf(path, options)) - {"default"}:
         return f"the database has another application's column family {min(others)!r}"
-    # The database closes on return. Its close() method would try to flush, and fail.
+    # Let the database close when this function returns. Calling close() would try to flush the
+    # read-only database, and fail.
     database = rocks.Rdict(path, options, access_type=rocks.AccessType.read_only())
     if next(database.keys(), None) is not None and not is_meta(database.get(META)):
         return "the database has other data and no queue"

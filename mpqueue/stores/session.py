@@ -168,7 +168,8 @@ class Database:
         old = self._session
         if not self._resumable:
             raise self._unusable("its database cannot be opened again in this process")
-        _release(self._lock_path, old)  # An inherited descriptor would keep the parent's lock.
+        # Close any inherited descriptor, which would keep the lock held after the parent exits.
+        _release(self._lock_path, old)
         try:
             lock = _lock_file(self._lock_path, _PARENT_EXIT_S if os.getsid(0) != old.sid else 0)
         except QueueInUse:
@@ -246,7 +247,8 @@ def _close_in_isolation(handles: list[Any]) -> bool:
     caller, done = linux.thread_id(), threading.Event()
 
     def close() -> None:
-        if linux.thread_id() == caller:  # Under gevent, this is not a real thread.
+        # Do nothing under gevent, where this function runs in the caller's own thread.
+        if linux.thread_id() == caller:
             return
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         if linux.drop_descriptor_table():

@@ -249,7 +249,8 @@ class _ItemWriter:
                 try:
                     self._reader.wait()
                 except BaseException:
-                    if not self._reader.unread():  # The item was read just before a signal.
+                    # A signal ended the wait, but the reader has already read the whole item.
+                    if not self._reader.unread():
                         written.append(item)
                     raise
             written.append(item)

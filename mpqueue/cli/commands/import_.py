@@ -102,7 +102,8 @@ def run(args: argparse.Namespace) -> int:
         try:
             for entries in batches:
                 importer.put(entries)
-                # For other input, the code that reads the file reports the progress.
+                # Report the progress in items. For a regular input file, the code that reads it
+                # reports the progress instead.
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
         finally:

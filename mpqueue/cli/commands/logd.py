@@ -100,7 +100,9 @@ def run(args: argparse.Namespace) -> int:
             output.report(str(error))
             return exit_codes.BUSY
         except exit_codes.Terminated:
-            if not writer.lost:  # A service manager would treat status 143 as a success.
+            # If items were lost, report that instead of exiting with status 143 (SIGTERM), which a
+            # service manager treats as a success.
+            if not writer.lost:
                 raise
     if writer.loss_events or writer.lost:
         return exit_codes.CORRUPT

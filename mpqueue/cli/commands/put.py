@@ -198,7 +198,8 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
-        # An item's ID, unlike its other fields, cannot be the key with which the item was put.
+        # Reject input that came from this queue, because a field of such an item may be the
+        # deduplication key that it was put with. Only its ID is safe to use as a key.
         own = _own_uuids(queue) if key_from and (form, key_from) != ("jsonl", "id") else ()
         try:
             if args.file is not None:

@@ -486,7 +486,8 @@ def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
     def encode(item: Any, body: bytes) -> bytes:
         headers = item.headers
         before = after = ""
-        if (due_at := getattr(item, "due_at", None)) is not None:  # Only a Record can be delayed.
+        # A Record has `due_at`, but a delivered Item does not.
+        if (due_at := getattr(item, "due_at", None)) is not None:
             before = f', "due_at": {due_at!r}'
         entries = getattr(item, "extension", None)
         if entries and (failures := extension.unpack_history(entries.get(layout.EXT_HISTORY, b""))):

@@ -53,7 +53,9 @@ def describe_error(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        if error.strerror == bare:  # The C extension always adds context to its messages.
+        # An error with no path and no context came from writing to stdout, because the C extension
+        # always adds context to its messages.
+        if error.strerror == bare:
             return f"stdout: {bare}"
     return text
 
@@ -142,7 +144,9 @@ def replace_file(path: str, text: str, signature: bytes) -> None:
                     os.fchmod(descriptor, 0o644)  # The file is usually read by another user.
                 file.write(text)
                 file.flush()
-                os.fsync(descriptor)  # A power cut must not leave a file without the signature.
+                # Sync before the rename. A power cut could otherwise leave a file without the
+                # signature, which the next run would refuse to replace.
+                os.fsync(descriptor)
             os.replace(temporary, path)
         except BaseException:
             with contextlib.suppress(OSError):

@@ -28,7 +28,8 @@ from mpqueue.cli.support import pipe_format, stdout_pipe
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.watchdog import watchdog
 
-PATIENCE_S = 5.0  # After a signal, a reader that makes no progress for this long is given up.
+# After a signal, the relay stops waiting for a reader that makes no progress for this long.
+PATIENCE_S = 5.0
 _REPORT_AFTER_S = 10.0
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
@@ -44,12 +45,14 @@ class StdoutRelay(AckGate):
         self._reader = reader
         self._report = report
         self._form: str | None = None  # The reader's format, _ORDINARY, or None if unknown.
-        # The items of several jobs are attached to the last of their outputs.
+        # The outputs that remain to be written, each with the items to ack afterward. If hold()
+        # receives several outputs, it attaches all of their items to the last one.
         self._pending: deque[tuple[JobOutput, Items]] = deque()
         self._pending_bytes = 0
         self._offset = 0  # The number of bytes of the first pending output that were written.
         self._written = 0
-        self._sent: deque[tuple[int, Items]] = deque()  # Items, after the value of `_written`.
+        # Pairs of a byte count and the items to ack once the reader has received that many bytes.
+        self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
         self._error: Exception | None = None
         self._report_at = self._stop_by = math.inf
@@ -78,7 +81,8 @@ class StdoutRelay(AckGate):
         gone = stdout_pipe.reader_gone()
         delivered = self._written - (0 if self._form == _ORDINARY else self._reader.unread())
         items: list[Item[Any]] = []
-        # The watchdog replaces a stalled stdout with another pipe, which has no unread bytes.
+        # Ack nothing once stdout has stalled. The watchdog then replaces it with an empty pipe,
+        # which makes all output appear to have been read.
         while self._sent and self._sent[0][0] <= delivered and not watchdog.stdout_stalled:
             items += self._sent.popleft()[1]
             self._stop_by = math.inf
@@ -104,7 +108,7 @@ class StdoutRelay(AckGate):
         return held
 
     def _fail(self, error: Exception) -> None:
-        # Write nothing more, because it could be joined to an output that was written in part.
+        # Write nothing more, because further output could run into an incomplete one.
         self._error = self._error or error
 
     def _pump(self) -> None:
@@ -138,8 +142,9 @@ class StdoutRelay(AckGate):
         if not self._written:
             self._reader.make_room(first.size)
             self._report_at = time.monotonic() + _REPORT_AFTER_S
-        # The order matters. A reader announces itself before it reads, and its announcement
-        # disappears when it exits.
+        # Check for a read before looking up the reader's format. An mpqueue reader announces its
+        # format before it reads, so a live reader that has read without announcing one is an
+        # ordinary program.
         has_read = self._reader.unread() < self._written
         self._form = pipe_format.reader_format(self._reader.descriptor)
         if self._form is None and has_read and not stdout_pipe.reader_gone():

@@ -16,7 +16,7 @@ static int task_cancellations(struct state *state)
     PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
     PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
     const long result = count ? PyLong_AsLong(count) : 0;
-    PyErr_Clear(); /* A callback of the event loop has no task. */
+    PyErr_Clear(); /* Ignore errors, which occur if the caller is not in an asyncio task. */
     Py_XDECREF(count);
     Py_XDECREF(task);
     Py_XDECREF(asyncio);

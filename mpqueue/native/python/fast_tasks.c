@@ -202,12 +202,15 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     struct queue_object *queue = (struct queue_object *)object;
     if (kwnames || nargs > 1 || is_handling_exception() || may_run_loop(queue->state))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
-    PyFrameObject *frame = PyEval_GetFrame(); /* This can run the garbage collector. */
+    /* Get the frame before reading queue->tasks, because this call can run the garbage
+     * collector. */
+    PyFrameObject *frame = PyEval_GetFrame();
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
     if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {
         if (refuse_uncommitted(tasks->puts) < 0)
             return NULL;
-        tasks = (struct tasks_object *)queue->tasks; /* Other threads may have run. */
+        /* Read the field again, because other threads may have run during that call. */
+        tasks = (struct tasks_object *)queue->tasks;
     }
     if (!is_open_here(tasks) || !tasks->item || (nargs && args[0] != tasks->value) || !frame ||
         !frame_has_code(frame, tasks->finisher))

@@ -16,7 +16,7 @@
 /* ---- the lock -------------------------------------------------------------------------------- */
 
 static PyMutex mutex;
-static _Thread_local bool held; /* whether this thread's innermost section is on `mutex` */
+static _Thread_local bool held; /* whether this thread's innermost critical section locks `mutex` */
 
 static void section_begin(struct section *section, bool lock)
 {

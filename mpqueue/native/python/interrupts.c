@@ -27,7 +27,8 @@ static void watch(int number)
     if (sigaction(number, NULL, &action) != 0 || (action.sa_flags & SA_SIGINFO) != 0 ||
         action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN)
         return;
-    /* Python uses one C handler for all signals. Do not wrap any other, which might call ours. */
+    /* Wrap only Python's own C handler, which is the same for all signals. Any other handler might
+     * call count_signal(), which would then call that handler again. */
     if (!python_handler)
         python_handler = action.sa_handler;
     if (action.sa_handler == python_handler) {
@@ -39,7 +40,8 @@ static void watch(int number)
 void interrupts_watch(void)
 {
     static const int numbers[] = {SIGINT, SIGTERM};
-    PyObject *module = PyImport_ImportModule("_signal"); /* `signal` is much slower to import. */
+    /* Import `_signal`, because the `signal` module is much slower to import. */
+    PyObject *module = PyImport_ImportModule("_signal");
     PyObject *raising = module ? PyObject_GetAttrString(module, "default_int_handler") : NULL;
     for (size_t i = 0; raising && !PyErr_Occurred() && i < sizeof numbers / sizeof *numbers; i++) {
         PyObject *handler = PyObject_CallMethod(module, "getsignal", "i", numbers[i]);

@@ -212,7 +212,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     mpq_segment_release(item->segment);
     if (LIKELY(intact))
         return (PyObject *)self;
-    /* Count the attempt, because the item may be too large to ever be copied. */
+    /* The item could not be delivered, so nack it. The attempt is counted, because an item that is
+     * too large to copy would otherwise be retried forever. */
     if (!peeked && role_check(role, NULL) == MPQ_OK)
         (void)!mpq_nack(role->consumer, item->seq, item->token, NULL);
     self->settled = 1;

@@ -100,7 +100,7 @@ struct state {
     PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
 };
 
-/* The core's queue, shared by the Queue object and the roles opened on it. */
+/* A reference-counted wrapper of the core's queue, shared by a Queue and its consumers. */
 struct handle {
     size_t references;
     struct mpq_queue *queue;
@@ -113,12 +113,13 @@ struct handle {
     /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
      * then performs the close. */
     bool close_in_progress, close_deferred;
-    struct item_object *items; /* a list of all Items, without references; see items_refund() */
-    struct reserved_object *batches; /* the same for batches */
+    /* A linked list of all Items, for items_refund(). The list owns no references. */
+    struct item_object *items;
+    struct reserved_object *batches; /* a similar list of all batches */
     struct state *state;
 };
 
-/* The core's consumer, shared by the Consumer object and its items. */
+/* A reference-counted wrapper of the core's consumer, shared by a Consumer and its items. */
 struct role {
     size_t references;
     struct mpq_consumer *consumer;
@@ -152,7 +153,7 @@ struct consumer_object {
     char typed; /* whether items are decoded by the queue's `decode` callable */
 };
 
-/* The events that can leave the work of a `with` block unfinished, counted up to some moment. */
+/* The counts, at one moment, of the events that can leave the work of a `with` block unfinished. */
 struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
@@ -173,7 +174,7 @@ struct item_object {
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
-    struct block_events entered; /* at the time that the `with` block was entered */
+    struct block_events entered; /* the counts when the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
@@ -202,7 +203,7 @@ struct reserved_object {
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */
     size_t reached; /* the number of leading items that the application has read one by one */
-    struct block_events entered; /* at the time that the `with` block was entered */
+    struct block_events entered; /* the counts when the `with` block was entered */
     char iterated; /* The application has started a loop over the batch. */
     char settled; /* the batch was settled as a whole */
     char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
@@ -358,8 +359,8 @@ struct waiter {
     struct mpq_call call;
     struct handle *handle; /* NULL if the call does not use an open queue */
     struct role *role; /* NULL if the call does not use a consumer */
-    /* If the call is a put without a timeout, the Queue whose _put_blocked() method is called while
-     * it waits for space, and otherwise NULL. */
+    /* For a put without a timeout, the Queue whose _put_blocked() method is called while the put
+     * waits for space. NULL for any other call. */
     PyObject *producer;
     /* If a signal handler made this call, the call that the signal interrupted. Otherwise NULL. */
     struct waiter *outer;
@@ -624,12 +625,13 @@ int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t 
 size_t reserved_end(struct reserved_object *self);
 /* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
 void reserved_unreserve(struct reserved_object *self);
-/* Does the work of items_refund() for batches, whose processing always counts as started. */
+/* The equivalent of items_refund() for batches. The application is always assumed to have started
+ * processing a batch, so its items are released only if `shutdown` is true. */
 void reserved_refund(struct handle *handle, bool shutdown, bool failed);
 
 /* ---- semaphore.c */
 
-/* The path of a named semaphore's file, up to the name. */
+/* The prefix that turns a semaphore's name into the path of its file. */
 #ifdef __GLIBC__
 #define SEMAPHORE_PREFIX "/dev/shm/sem."
 #else
@@ -652,9 +654,9 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 bool is_shared_failure(PyObject *error);
 /* Returns the events of the current thread and asyncio task so far. Never raises. */
 struct block_events block_events(struct state *state);
-/* Checks a `with` block that began at `before` and has ended without an exception. Returns 0 if it
- * may ack, 1 if it caught Ctrl-C or a cancellation for a shutdown, or -1 with an exception set if
- * a put that it started is unfinished. */
+/* Checks a `with` block that ended without an exception. `before` holds the event counts from the
+ * start of the block. Returns 0 if the block may ack, 1 if it caught Ctrl-C or a cancellation for a
+ * shutdown, or -1 with an exception set if a put that it started is unfinished. */
 int block_is_unfinished(struct state *state, struct block_events before);
 /* The number of Batch.append() calls and asynchronous puts that this process has started. */
 extern unsigned long long puts_started;
@@ -666,14 +668,15 @@ PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 
 /* Starts counting the signals that raise KeyboardInterrupt (see interrupts.c). Never raises. */
 void interrupts_watch(void);
-/* Returns the number of those signals in the main thread, and 0 in any other thread. */
+/* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
+ * main thread. */
 unsigned interrupts_count(void);
 PyObject *module_watch_interrupts(PyObject *module, PyObject *ignored);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 /* Releases each in-flight Item whose processing never started, or all of them during an orderly
- * shutdown, without counting an attempt. If another Item stays in flight while this thread is
- * handling an exception, marks the consumer as failed. Items in a Reserved batch are not affected.
- * Call this function just before closing. */
+ * shutdown, without counting an attempt. If any other Item stays in flight while this thread is
+ * handling an exception, marks the consumer as failed. Also calls reserved_refund() for the
+ * batches. Call this function just before closing. */
 void items_refund(struct handle *handle);
 
 static inline void item_link(struct item_object *item)

@@ -183,8 +183,9 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             break;
         if (step == STEP_CONTINUE)
             continue;
-        /* If the core has to move items before it can deliver more, let wait_for_items() do so once
-         * between two chunks. The batch would otherwise end early. */
+        /* STEP_WORK means that the core must move items to the tail before it can deliver more.
+         * wait_for_items() moves them, so call it once per chunk even if no time is left. The batch
+         * would otherwise end early. */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

@@ -68,10 +68,12 @@ static bool asyncio_is_stopping(void)
     PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame());
     for (; frame && frame != Py_None && !stopping; frame = take_attribute(frame, "f_back")) {
         PyObject *found = NULL;
-        if (frame_runs(frame, "Runner.run")) { /* Ctrl-C cancels the main task. */
+        /* Inside Runner.run(), Ctrl-C cancels the main task. */
+        if (frame_runs(frame, "Runner.run")) {
             found = take_attribute(frame_local(frame, "self"), "_interrupt_count");
             stopping = found && PyObject_IsTrue(found) == 1;
-        } else if (frame_runs(frame, "Runner.__exit__")) { /* The remaining tasks are canceled. */
+        } else if (frame_runs(frame, "Runner.__exit__")) {
+            /* Runner.__exit__() cancels the tasks that remain after the main task has ended. */
             found = frame_local(frame, "exc_val");
             stopping = found && (found == Py_None || is_orderly_exit(found));
         }

@@ -1,4 +1,4 @@
-/* delay_index.c - Count the delayed items, and find when the oldest other item became ready.
+/* delay_index.c - Count the delayed items, and find when the oldest undelayed item became ready.
  *
  * An item becomes ready when time passes, without any process acting on it, so a shared counter
  * cannot be exact. A live consumer publishes the count for the items that it has scanned. For the
@@ -66,8 +66,8 @@ static uint64_t next_generation(const struct pass *pass, uint64_t generation)
 }
 
 /* Returns the position of the first segment file after `generation`, or UINT64_MAX if there is
- * none. A corrupt control file can name any number of missing segments, so they are not tried one
- * by one. */
+ * none. Lists the directory instead of trying each generation, because a corrupt control file can
+ * imply an enormous number of missing segments. */
 static uint64_t skip_missing(struct pass *pass, uint64_t generation)
 {
     struct mpq_generations *present = &pass->index->present;
@@ -200,7 +200,9 @@ static void trim(struct mpq_delay_index *index, uint64_t from, uint64_t now)
 static void check_scanned(struct pass *pass, uint64_t read_position)
 {
     const uint64_t position = mpq_load(pass->queue->control->active_held_position);
-    if (position == 0) { /* This scan is short, because the window start passes delayed items. */
+    /* No held item is ready or in flight, so search from the window start. The search is short,
+     * because the window start moves past delayed items. */
+    if (position == 0) {
         (void)visit_frames(pass, pass->consumer->window_position, read_position, skip_if_delayed);
         return;
     }

@@ -1,4 +1,4 @@
-/* delay_index.h - Count the delayed items, and find when the oldest other item became ready. */
+/* delay_index.h - Count the delayed items, and find when the oldest undelayed item became ready. */
 #ifndef MPQ_QUEUE_DELAY_INDEX_H
 #define MPQ_QUEUE_DELAY_INDEX_H
 

@@ -579,8 +579,8 @@ mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struc
     if (joined) {
         struct mpq_error local;
         wait_for_calls(queue);
-        /* Flush again for puts in other threads that published after last_flush(), or that have not
-         * called mpq_put_flush yet. */
+        /* Flush again, because other threads may have published items since last_flush(), or may
+         * not have called mpq_put_flush() yet. */
         const mpq_status flushed =
             mpq_flush_on_close(queue, status == MPQ_OK && error != NULL ? error : &local);
         if (status == MPQ_OK)

@@ -95,7 +95,7 @@ static mpq_status change_locked(struct mpq_queue *queue, const struct change *ch
     status = publish(queue, &meta, call, error);
     if (status == MPQ_OK)
         return MPQ_OK;
-    meta.options = old_options; /* I3 */
+    meta.options = old_options; /* Restore the previous settings in meta (I3). */
     meta.sealed = old_sealed;
     const mpq_status restored = mpq_meta_write_or_poison(queue, &meta, error);
     if (restored != MPQ_OK)

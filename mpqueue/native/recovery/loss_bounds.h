@@ -20,8 +20,8 @@ mpq_status mpq_loss_bounds_read(struct mpq_queue *queue, const struct mpq_meta_s
                                 struct mpq_error *error);
 
 /* Loads the acks from the previous control file into the ack window, if that file was written since
- * the last boot. Only a dry run of a repair needs this function. A real repair writes those acks to
- * the cursor file before it rebuilds. */
+ * the last boot. Only a dry run of a repair needs this function, because a real repair saves those
+ * acks in the cursor file before it rebuilds. */
 mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                      const char *boot_id, struct mpq_loss_bounds *bounds,
                                      struct mpq_error *error);

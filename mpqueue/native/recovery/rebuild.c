@@ -42,7 +42,8 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
      * recreated later, by mpq_rebuild_commit(), which first frees space for it. */
     if (queue->control_buffer != NULL)
         r->cursor_missing_bytes = mpq_cursor_missing_bytes(queue);
-    if (r->options->dry_run || r->cursor_missing_bytes != 0) { /* Do not create or extend it. */
+    /* Do not create or extend the cursor file. */
+    if (r->options->dry_run || r->cursor_missing_bytes != 0) {
         r->cursor_fd = queue->io->open(queue->io, mpq_dir_fd(queue), "cursor", O_RDWR, 0);
         if (r->cursor_fd < 0 && errno != ENOENT)
             status = mpq_fail_errno(error, "%s: cannot open the cursor file", queue->path);
@@ -182,7 +183,8 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
         status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     else
         r->cursor_fd = -1;
-    /* Only a repair checks the format versions here. For an open, mpq_recover() has done so. */
+    /* Only a repair needs to check the format versions here. When a queue is opened, mpq_recover()
+     * has already checked them. */
     if (status == MPQ_OK && options->repair)
         status = mpq_versions_check(queue, &found, error);
     if (status == MPQ_OK && !options->dry_run)

@@ -42,7 +42,7 @@ struct mpq_rebuild_state {
     bool missing_head; /* files are missing before the first frame */
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */
-    bool upgraded; /* The queue had an older format, so this is not a recovery either. */
+    bool upgraded; /* This rebuild upgrades an older format, which does not count as a recovery. */
     bool has_old_attempts; /* The attempts table contains counts from format 1. */
     bool keys_unsaved; /* The `keys` file is lost, and the disk has no space for a new one. */
     struct mpq_loss_bounds bounds; /* from the previous control file */

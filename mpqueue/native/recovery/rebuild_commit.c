@@ -20,7 +20,9 @@
 #include "recovery/rebuild.h"
 #include "recovery/segment_sweep.h"
 
-#define RETAIN_MARGIN 3u /* the next tail, a preallocated segment and one for compaction */
+/* The number of segments that retained segments must leave free: the next tail segment, a
+ * preallocated segment and one for compaction. */
+#define RETAIN_MARGIN 3u
 
 static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                 struct mpq_error *error)

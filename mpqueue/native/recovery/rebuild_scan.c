@@ -427,9 +427,9 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Returns the index of the segment at which to start if there is no valid cursor slot. This is the
- * first segment after the last one whose roll record has `detached` set. Earlier segments may have
- * been reclaimed, so their absence is not a loss. */
+/* Returns the index of the segment at which the scan starts if there is no valid cursor slot. The
+ * scan starts just after the newest segment that is flagged as detached, because any segment up to
+ * that one may have been reclaimed, so a missing file there is not a loss. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {

@@ -191,8 +191,8 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Segments that were already reclaimed are not needed. Only the consumer may decide that the
-     * `retain` period of a segment has ended. */
+    /* Skip the segments that were already reclaimed. Keep all the others if items are held or
+     * `retain` is set, because only the consumer can tell which of them may be deleted. */
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);

@@ -21,9 +21,8 @@
 #include "ack/inflight.h"
 #include "recovery/rebuild.h"
 
-#define OLD_COUNTERS                                                                               \
-    784 /* the offset of expired_leases, dead_items and moved_items in format 1                    \
-         */
+/* The offset of expired_leases, dead_items and moved_items in a format 1 control file. */
+#define OLD_COUNTERS 784
 
 /* The other fields of the control file that are read here have the same offsets in both formats. */
 _Static_assert(offsetof(struct mpq_control, consumer_select) == 768 &&
@@ -113,8 +112,9 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     } else if (record != NULL) {
         update_slot(r, &old, record);
-        /* The top bit had another meaning in format 1. An attempt that the cursor does not list may
-         * have ended in a crash with other items in flight, so it is not confirmed. */
+        /* Clear the MPQ_ATTEMPTS_CONFIRMED bit, which had another meaning in format 1. An attempt
+         * that the cursor does not list may have ended in a crash with other items in flight, so
+         * the item cannot be blamed for it. */
         for (uint64_t i = 0; i < items; i++)
             mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_CONFIRMED);
         r->has_old_attempts = true;

@@ -29,7 +29,9 @@ from mpqueue.reader.segment import allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit, read_stats
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-_FOREVER_S = 1e9  # For a consumer that must keep the order, isolation has no time limit.
+# An isolation with at least this much time left has no limit. That is the case for a consumer that
+# must keep the order.
+_FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
 # Each key is a field of the control file that identifies a process that others wait for. Each value
@@ -198,7 +200,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
         return
     segment_size, control = view.options["segment_size"], view.source.control
-    if now is None or control is None:  # Recovery closes the last segment.
+    # The queue needs recovery, after which the next put will start a new segment.
+    if now is None or control is None:
         frame = sizing.average_frame(counts.backlog_bytes, counts.depth)
         empty, refused, has_room = not counts.depth, 0, False
     else:
@@ -221,7 +224,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # A put does not try a smaller segment if a file size limit refuses the full size.
+        # Under a file size limit, test the full segment size, because a put that exceeds the limit
+        # does not fall back to a smaller segment.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):
@@ -261,7 +265,7 @@ def _as_owner(directory: os.stat_result) -> Iterator[None]:
     """If this process is root, act as the directory's owner, because root is exempt from quotas."""
     with contextlib.ExitStack() as restore:
         if os.geteuid() == 0 and directory.st_uid != 0:
-            with contextlib.suppress(OSError):  # A container may not allow the switch.
+            with contextlib.suppress(OSError):  # A container may forbid changing the user or group.
                 group = os.getegid()
                 os.setegid(directory.st_gid)
                 restore.callback(os.setegid, group)
@@ -281,7 +285,8 @@ def permissions(view: Inspection) -> Iterator[str]:
             file = path.stat()
         except FileNotFoundError:
             continue
-        if file.st_uid != 0 and file.st_mode & needed != needed:  # Root ignores the mode.
+        # File permissions do not restrict root.
+        if file.st_uid != 0 and file.st_mode & needed != needed:
             remedy = shlex.join(["chmod", "-R", "u+rwX", str(view.path)])
             mode = file.st_mode & 0o777
             yield f"{path} has mode {mode:o}, so its owner cannot use it; run `{remedy}`"
