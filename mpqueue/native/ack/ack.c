@@ -171,8 +171,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
 
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
  * a repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has
- * been reused or freed, the token cannot be checked. The result is then MPQ_OK if `seq` is below
- * the limit of an earlier mpq_ack_up_to(), and MPQ_STALE otherwise. */
+ * been reused or freed, the token cannot be checked. The result is then MPQ_OK if an earlier call
+ * of mpq_ack_up_to() covered `seq`, and MPQ_STALE otherwise. */
 static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
@@ -191,8 +191,8 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
 
 /* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they are in
  * flight with a matching token, have no lease or mark, and belong to the ack window word that is
- * already being modified. Returns the number of items acked, which is always 0 once the consumer
- * has recorded a failure history. */
+ * already being modified. Returns the number of items acked. It acks nothing once the consumer has
+ * recorded any failure, because only the slow path deletes an acked item's failure history. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
 {

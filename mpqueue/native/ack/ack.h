@@ -15,9 +15,9 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 /* Advances the ack window and stores the pending changes in the control file. */
 void mpq_resolve_commit(struct mpq_consumer *consumer);
 
-/* Does nothing if the ack window covers `seq`. Otherwise advances it until it is empty or covers
- * `seq`, and commits. Fails if an unresolved item cannot be held, because memory ran out or its
- * segment could not be opened or mapped. */
+/* Advances the ack window until it is empty or covers `seq`, and commits. Does nothing if it covers
+ * `seq` already. The unresolved items that the window passes become held. Fails if one cannot be
+ * held, because memory ran out or its segment could not be opened or mapped. */
 mpq_status mpq_window_make_room(struct mpq_consumer *consumer, uint64_t seq,
                                 struct mpq_error *error);
 

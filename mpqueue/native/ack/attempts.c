@@ -3,10 +3,11 @@
  * The first attempt of an ordinary item is stored in the attempts table of the control file, which
  * leaves its frame unchanged. Later attempts are stored in a mark, which also survives a reboot.
  *
- * An attempt is confirmed if no other item can have caused it to fail: the item was nacked, only
- * its own lease expired, or it was the last allowed attempt and nothing else was in flight. A
- * normal close also confirms attempts other than the last. If the consumer dies with several items
- * in flight, their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
+ * An attempt is confirmed if its failure cannot be the fault of another item. That is the case if
+ * the item was nacked, if only its own lease expired, or if it had its last allowed attempt with
+ * nothing else in flight. A normal close of the consumer also confirms the attempts in flight,
+ * except for an item's last allowed attempt. If the consumer dies with several items in flight,
+ * their attempts remain unconfirmed (see ack/fairness.c and retry/isolation.c).
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
@@ -114,7 +115,7 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
 void mpq_attempts_defer(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->alone != 0) /* Even an uncounted delivery can crash the consumer. */
+    if (consumer->alone != 0) /* The new item, too, could crash the consumer. */
         end_alone(consumer);
 }
 

@@ -25,8 +25,8 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Replaces mpq_attempts_increment() for a delivery that a supervisor will count later. It counts
- * nothing. If another item was in flight alone, that item's attempt becomes unconfirmed. */
+/* Called instead of mpq_attempts_increment() for a delivery that a supervisor will count later. If
+ * another item was in flight alone, that item's attempt becomes unconfirmed. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */

@@ -71,7 +71,8 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation)
         atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* Counts the sequence numbers in [first, upto) that were skipped when the current epoch began. */
+/* Counts the sequence numbers in [first, upto) that no item received, because the numbering jumped
+ * past them when the current epoch began. */
 static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
@@ -148,7 +149,7 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
     if (lost == 0)
         return MPQ_OK;
     mpq_segment_set_corrupt(queue, MPQ_POSITION_GEN(from));
-    mpq_recount(consumer); /* The size of the lost items is unknown. */
+    mpq_recount(consumer); /* The sizes of the lost items are unknown, so recompute the totals. */
     return mpq_report_corruption(consumer, MPQ_POSITION_GEN(from), MPQ_POSITION_OFF(from), lost,
                                  extent, error);
 }

@@ -22,8 +22,8 @@ mpq_status mpq_report_corruption(struct mpq_consumer *consumer, uint64_t generat
                                  uint64_t offset, uint64_t items, uint64_t bytes,
                                  struct mpq_error *error);
 
-/* Describes corruption that a peek found in `error`, and returns MPQ_CORRUPT. The loss is recorded
- * only when a reserve reaches it. */
+/* Sets `error` to say that a peek found a corrupt item, and returns MPQ_CORRUPT. The loss is
+ * recorded only when a reserve reaches the item. */
 mpq_status mpq_fail_peek_corrupt(struct mpq_queue *queue, struct mpq_error *error);
 
 /* Flags a segment as corrupt in its ring entry, if it still has one, so that reclamation deletes

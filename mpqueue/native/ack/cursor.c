@@ -4,10 +4,11 @@
  * ack window, the number of held items, and the totals.
  *
  * I1. A torn or corrupt slot causes redelivery but never loss, because the older slot is intact.
- * I2. The state to be written is copied under consumer->mutex, so no ack can change it midway.
+ * I2. A snapshot of the consumer's state is taken under consumer->mutex, so no ack can change it
+ *     midway.
  * I3. A new consumer syncs the file before writing, and does not overwrite the newest valid slot.
  * I4. A segment's file is freed only after both slots show that all of its items are resolved.
- * I5. The marks are synced after the state is copied and before the slot is written. */
+ * I5. The marks are synced after that snapshot is taken and before it is written to a slot. */
 #include "ack/cursor.h"
 
 #include <errno.h>
@@ -536,8 +537,9 @@ void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     request_work(consumer, false);
-    /* The thread must exist before any item is unflushed. A producer can be killed right after its
-     * put, and it cannot start a thread in this process. */
+    /* Under the policy `interval`, the thread flushes the items of a producer that was killed right
+     * after its put. Nothing tells the consumer when that happens, so start the thread in
+     * advance. */
     if (mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_INTERVAL &&
         !consumer->writer_stop)
         run_writer(consumer);

@@ -27,8 +27,8 @@ mpq_status mpq_cursor_attach(struct mpq_consumer *consumer, struct mpq_error *er
 void mpq_cursor_writer_notify(struct mpq_consumer *consumer);
 void mpq_cursor_writer_stop(struct mpq_consumer *consumer);
 
-/* Starts the thread if previous consumers left resolved segments or delayed items, or if the policy
- * is interval. */
+/* Starts the writer thread if previous consumers left segments to reclaim or delayed items, or if
+ * the durability policy is `interval`. */
 void mpq_cursor_writer_start(struct mpq_consumer *consumer);
 /* Makes all acks durable, and writes both slots if that allows segments to be reclaimed. */
 mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_error *error);

@@ -27,13 +27,13 @@ struct mpq_entry {
     bool prefetched : 1; /* in flight, but the application has not received it yet */
     bool confirmed : 1; /* see attempts.c */
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
-    bool copied : 1; /* The frame has a due time and is a copy, as compaction makes. */
+    bool copied : 1; /* The frame is a copy of a delayed item, as made by compaction. */
     bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
-/* Returns false for a resolved entry, and also for a delayed entry if `active` is true. Returns
- * true for every other entry. */
+/* Returns true if the entry is unresolved. If `active` is true, the entry must also not be
+ * delayed. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);

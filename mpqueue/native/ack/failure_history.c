@@ -55,7 +55,8 @@ void mpq_failure_add(struct mpq_consumer *consumer, uint64_t seq, const char *te
         consumer->failures = io->alloc(io, sizeof *consumer->failures);
     if (consumer->failures == NULL)
         return;
-    /* The newest failure matters most, because its item may be about to become a dead letter. */
+    /* If the table is full, evict another item's history. The newest failure matters most, because
+     * its item may be about to become a dead letter. */
     if (consumer->failures->count == NODES_MAX && *find_link(consumer, seq) == NULL) {
         uint64_t bucket = seq;
         while (consumer->failures->buckets[bucket % BUCKETS] == NULL)

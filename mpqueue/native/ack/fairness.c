@@ -5,13 +5,15 @@
  * before the last has failed. An item that crashes the consumer is never nacked, so it gets no
  * backoff. A repeated failure is an item that has failed at least twice. When its delay or lease
  * ends, or a new consumer finds it, it gets a rank in consumer->ready that is higher than any seq.
- * An item keeps its normal rank if it has reached max_attempts or was nacked without a delay, or if
- * it was in flight during a crash and attempts are limited.
+ * An item keeps its normal rank in three cases: it has reached max_attempts, it was nacked without
+ * a delay, or it was in flight during a crash while max_attempts is set.
  *
- * I1. After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
- *     failure. This also holds if the consumer is restarted in between.
- * I2. If a repeated failure was in flight when the previous consumer crashed and attempts are
- *     unlimited, all items that are unread when the new consumer finds it are delivered before it.
+ * I1. After the second or a later failure of an item, up to OTHERS_PER_FAILURE unread items are
+ *     delivered before the next repeated failure. This also holds if the consumer is restarted in
+ *     between.
+ * I2. Without max_attempts, a repeated failure that was in flight when the previous consumer
+ *     crashed goes last. All items that are unread when the new consumer finds it are delivered
+ *     first.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
  *     became due, and items that crashed the consumer in the order of their attempts.
  * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */
@@ -23,8 +25,8 @@
 /* The number of items that go before a repeated failure. The value assumes that this many fast
  * items take about as long as one slow failure, so they delay the retry only briefly. */
 #define OTHERS_PER_FAILURE 1000u
-/* The low bits of the seq make a rank unique. These constants give the number of such bits in each
- * kind of rank. */
+/* A rank in the range MPQ_RANK_CRASHED or MPQ_RANK_OVERDUE ends with the low bits of the item's
+ * seq, which make it unique. These constants give the number of those bits. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
@@ -73,7 +75,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* An item without attempts left is dead-lettered or isolated as soon as it is next in line. */
+    /* An item without attempts left keeps its normal rank, so that it is dead-lettered or isolated
+     * without further waiting. */
     if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;

@@ -31,8 +31,9 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
-/* The mappings' pages are released after this many uses. The kernel maps up to 64 KiB on a page
- * fault, so small items add at most 64 MiB to the resident set. */
+/* The mapped pages of the detached segments are released after this many accesses. The kernel maps
+ * up to 64 KiB on a page fault, so accesses to small items add at most 64 MiB to the resident
+ * set. */
 #define READS_MAX 1024u
 #define DISK_MARGIN 3u /* segments that producers and compaction may need at any time */
 #define HOST_PAGE_MAX 65536u /* msync needs alignment to the host's page size */
@@ -233,14 +234,15 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Also sync the marks that producers wrote for delayed puts. If such a put was abandoned, its
-     * frames are gaps in memory, but the disk may still show them as held items. */
+    /* Producers also write marks, for delayed puts, so include those in the flush. If such a put
+     * was never finished, its frames have become gaps in memory, but the disk may still show them
+     * as held items. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =
         mpq_max64(consumer->held.marks_end, puts_end) > mpq_load(queue->control->durable_position);
     mpq_mutex_unlock(&consumer->mutex);
-    /* Under the policies `none` and `interval`, a held item may not be on disk yet. */
+    /* Under the policies `none` and `interval`, a held item may not be on disk yet, so flush it. */
     const mpq_status status = unflushed ? mpq_flush_now(queue, error) : MPQ_OK;
     if (status != MPQ_OK)
         return status;

@@ -10,7 +10,7 @@
  * the large series of consecutive resolved frames, or all series. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-struct mpq_held_segment { /* a segment that has or may have marks */
+struct mpq_held_segment { /* the record of a segment whose frames may have marks */
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
@@ -21,7 +21,7 @@ struct mpq_held_segment { /* a segment that has or may have marks */
     uint64_t *active_bits; /* one bit per entry, so that a search can skip the delayed entries */
     uint32_t words_capacity;
     uint64_t bytes; /* total extent of the unresolved entries */
-    uint64_t dirty_from, dirty_to; /* offsets that enclose the marks that are not synced, or 0 */
+    uint64_t dirty_from, dirty_to; /* the byte range that contains the unsynced marks, or 0 and 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
     uint64_t trimmed_bytes; /* bytes counted toward max_segments, or 0 if not trimmed; see trim.c */
@@ -60,8 +60,9 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
  * pointer is valid until a record is added or removed. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` orders the
- * records: it must be above the seqs of earlier segments, and not above those of later ones. */
+/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` becomes the new
+ * record's first_seq, by which entries are looked up. It must be higher than every seq in earlier
+ * segments, and no higher than any seq in later ones. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
                                               uint64_t seq, struct mpq_error *error);
 void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segment *segment);
@@ -70,7 +71,7 @@ void mpq_held_segment_remove(struct mpq_consumer *consumer, struct mpq_held_segm
 void mpq_held_count_detached(struct mpq_consumer *consumer);
 
 /* Updates `disk_short`. It is true if there are detached segments and the free disk space is less
- * than their counted size (control->held_segments) plus a margin of a few segments. */
+ * than (control->held_segments + DISK_MARGIN) * segment_size. */
 void mpq_held_check_disk(struct mpq_consumer *consumer);
 
 /* Returns the segment's mapping without adding a reference, or NULL if it has none. Periodically
@@ -104,8 +105,9 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the ready entry with the lowest rank that is at least `rank`, or NULL. If `rank` is a
- * seq, the search may overlook repeated failures (see fairness.c). */
+/* Returns the ready entry with the lowest rank that is at least `rank`, or NULL. If `rank` is at
+ * most MPQ_SEQ_MAX, the search may miss repeated failures, whose ranks are higher than any seq (see
+ * fairness.h). */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

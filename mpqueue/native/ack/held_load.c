@@ -4,7 +4,7 @@
  * I1. A resolved mark that was never committed is undone before its number is used again.
  * I2. The previous consumer may have died before it synced its marks, so they are synced before
  *     the next cursor write.
- * I3. Each held item that the record counts is either found or reported as lost. */
+ * I3. Each held item that the consumer record counts is either found or reported as lost. */
 #include "ack/held_load.h"
 
 #include <errno.h>
@@ -109,8 +109,8 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
 }
 
 /* Syncs the segments in which the previous consumer may have stored delays for items in the ack
- * window, and poisons the queue if that fails. These delays must be durable when its acks are, but
- * the next cursor write may happen before the scan finds them. */
+ * window, and poisons the queue if that fails. The next cursor write makes that consumer's acks
+ * durable, so its delays must be durable by then too. The scan may find them too late for that. */
 static void sync_window_delays(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -155,7 +155,8 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
-        /* A crash can interrupt trimming, and a copy of the file may have lost its holes. */
+        /* Check that a trimmed file really has holes, and otherwise let it be trimmed again. A
+         * crash can interrupt trimming, and copying a file can fill its holes. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
             segment->holes = MPQ_HOLES_LARGE;
         if (read_marks && segment->mapping != NULL) {

@@ -9,11 +9,13 @@
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.
  * - detached segment: a segment below the window start that remains because it has held items.
  * - consumer record: the window start and the totals, as committed to the control file. See ack.c.
- * - confirmed attempt: an attempt that no other item can have caused to fail. See attempts.c.
+ * - confirmed attempt: an attempt whose failure cannot be the fault of another item. See
+ *   attempts.c.
  * - suspect: an item that reached max_attempts with an unconfirmed attempt. See retry/isolation.c.
  * - ordered consumer: a consumer that has called mpq_keep_order(), as the forwarder does.
  * - token: a number that identifies one delivery of an item.
- * - in flight: delivered, until the item is settled, is returned to the queue or begins a move.
+ * - in flight: the state of an item from its delivery until it is settled, returns to the queue or
+ *   begins a move.
  * - move: copying an item to the tail or to the dead-letter queue, then acking the original. */
 #ifndef MPQ_ACK_INFLIGHT_H
 #define MPQ_ACK_INFLIGHT_H
@@ -32,14 +34,15 @@
 
 struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
-    uint64_t until_ns; /* when other items stop waiting for a suspect */
-    /* When other items that were in flight during a crash stop waiting for the suspect to
-     * finish. */
+    uint64_t until_ns; /* the time at which a suspect stops blocking other items */
+    /* Until this time, an item that was in flight during a crash is not delivered alongside the
+     * suspect. */
     uint64_t exclusion_end_ns;
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
-    /* A delivery that was still in flight when that wait ended, or 0 and 0. */
+    /* The oldest delivery that was still in flight at wait_end_ns. Both are 0 if there has been
+     * none. */
     uint64_t long_job_seq, long_job_token;
-    uint64_t turn_began_ns; /* when the first suspect of the current turn was delivered, or 0 */
+    uint64_t turn_began_ns; /* when the suspects' current turn to be delivered began, or 0 */
     uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
     uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
@@ -49,7 +52,7 @@ struct mpq_isolation { /* see retry/isolation.c */
 struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
     uint64_t end; /* All copies are below this position. */
     uint64_t first_due, last_due; /* bounds on the due times of unread copies, in ns since 1970 */
-    uint64_t last_rank; /* No copy has had a higher rank in the ready heap. */
+    uint64_t last_rank; /* the highest rank that a copy has had in the ready heap */
 };
 
 struct mpq_fairness { /* see fairness.c */
@@ -78,8 +81,8 @@ struct mpq_consumer {
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
-    /* A lease with this deadline or an earlier one counts as expiring together with another lease,
-     * so the expiry is not attributed to its item. See retry/lease.c. */
+    /* The latest deadline of several leases that expired together. If a lease's deadline is at most
+     * this value, its item is not blamed for the expiry. See retry/lease.c. */
     uint64_t shared_expiry;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
@@ -88,9 +91,9 @@ struct mpq_consumer {
     struct mpq_isolation isolation;
     struct mpq_fairness fairness;
     struct mpq_copies copies;
-    /* The seq of a suspect in isolation, or of an item that began its last allowed attempt with
-     * nothing else in flight, or 0. It is reset when another item is delivered, and disables the
-     * fast path until then. */
+    /* The seq of the item that was delivered alone, or 0. That is either a suspect in isolation, or
+     * an item that began its last allowed attempt with nothing else in flight. A nonzero value
+     * disables the fast path of reserve. Delivering another item resets it. */
     uint64_t alone;
     uint32_t next_token;
     bool supervised; /* See mpq_supervise(). */
@@ -127,7 +130,8 @@ struct mpq_consumer {
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
     _Atomic uint32_t waiting_threads;
     _Atomic bool has_poller;
-    /* Set by mpq_consumer_peek() or the notification thread, and never cleared. */
+    /* A waiting thread may only look at an item instead of taking it, so a put must wake all
+     * threads. Set by mpq_consumer_peek() or the notification thread, and never cleared. */
     _Atomic bool has_observers;
 
     /* ---- state of the cursor file */
@@ -153,7 +157,7 @@ struct mpq_consumer {
     /* Points to mpq_deadlines_poll(), which is in a higher layer and cannot be called directly. */
     mpq_status (*poll_deadlines)(struct mpq_consumer *consumer, struct mpq_error *error);
     _Atomic uint32_t writer_event; /* futex word, incremented to wake the writer */
-    uint64_t reclaimed; /* Reclamation has been attempted for all lower generations. */
+    uint64_t reclaimed; /* Reclamation was attempted for the generations below this one. */
 
     /* ---- state of the notification descriptor (consumer/notify_fd.c) */
     pthread_t notify_thread;
@@ -212,8 +216,8 @@ static inline bool mpq_entry_is_acked(const struct mpq_entry *entry, uint64_t se
            entry->token == (uint32_t)token;
 }
 
-/* Returns true if the consumer will receive no more items: either the handle was shut down with
- * `immediate`, or puts are rejected (by a seal or a shutdown) and every item is resolved. */
+/* Returns true if the consumer will receive no more items. That is the case if the handle was shut
+ * down with `immediate`, or if a seal or a shutdown rejects puts and every item is resolved. */
 bool mpq_drained(const struct mpq_consumer *consumer);
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error);

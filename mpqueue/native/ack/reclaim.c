@@ -29,9 +29,9 @@
 #include "ack/trim.h"
 
 /* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
- * max_segments. The count of live segments includes that segment and one preallocated segment.
- * Returns false if the segment is too far below the ring for producers to find, or if the handle
- * has `weak_lock` set. */
+ * max_segments. `live` includes that segment and one preallocated segment. Returns false if the
+ * segment is too far below the ring for producers to find it. Also returns false if the handle has
+ * `weak_lock` set, because such a handle never reuses files. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
@@ -71,8 +71,9 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
             is_reusable(queue, generation);
     if (*kept) {
-        /* The detached flag need not be synced. If a power cut loses both the flag and the cursor,
-         * recovery reports the reclaimed segments after this one as lost, but loses no item. */
+        /* The `detached` flag tells recovery that the segments after this kept file may have been
+         * reclaimed. It need not be synced. If a power cut loses both the flag and the cursor,
+         * recovery wrongly reports those segments as lost, but no item is lost. */
         mpq_guarded_lock(queue);
         (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, NULL));
         mpq_guarded_unlock(queue);
@@ -93,8 +94,8 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     return true;
 }
 
-/* Deletes the kept file, if any, that producers can no longer find now that the ring starts at
- * `oldest`. */
+/* Producers look for reusable files only within MPQ_KEPT_RANGE generations below the ring. Deletes
+ * the kept file, if any, that has left this range now that the ring starts at `oldest`. */
 static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
 {
     const uint64_t generation = oldest - MPQ_KEPT_RANGE - 1;
@@ -123,9 +124,9 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_load(control->retain_ns) == 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* A waiting producer may need the space, because its item may be too large for the prepared
-     * segments. Freeing segments does not help a producer that waits because of `capacity` or
-     * `max_bytes`, since acked items do not count toward these limits. */
+    /* If a producer is waiting for space, its item may be too large for the segments that are
+     * already prepared, so require room for one beyond them. The limits `capacity` and `max_bytes`
+     * do not matter here, because acked items do not count toward them. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
     return mpq_ring_has_space(queue, needed);

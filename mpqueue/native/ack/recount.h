@@ -9,8 +9,8 @@
  * claimed, and commits the result. */
 void mpq_recount(struct mpq_consumer *consumer);
 
-/* Recomputes only the total of resolved bytes. Items in corrupt data ahead of the scan then remain
- * unresolved until their loss is reported. */
+/* Recomputes only the total of resolved bytes. The total of resolved items is left alone, so
+ * corrupt items that the scan has not reached count as unresolved until it reports their loss. */
 void mpq_recount_bytes(struct mpq_consumer *consumer);
 
 #endif

@@ -5,8 +5,9 @@
  * shorten the remaining delay but never extends it.
  *
  * I1. An entry is in consumer->delays if and only if its state is MPQ_ENTRY_DELAYED.
- * I2. The scan treats an item as due only if its deadline is at most delays_checked_ns. Every
- *     earlier item with the same due time is then ready too, so such items are delivered in order.
+ * I2. The scan compares a deadline with delays_checked_ns, the time at which the delayed items were
+ *     last checked, instead of with the current time. A newly scanned item therefore cannot
+ *     overtake a delayed item that has the same due time.
  * I3. control->delayed_items is the number of entries that are delayed or being moved. */
 #include "ack/timer.h"
 
@@ -43,7 +44,8 @@ bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mp
 
 /* Returns the amount by which wall_offset must change, or 0 if the wall clock was not changed. The
  * monotonic clock is read on both sides of the wall clock, so that preemption is not mistaken for a
- * change. The corrected offset is never too high, so no delay ends early. */
+ * change. Any remaining error makes the new offset too low, which ends a delay slightly late but
+ * never early. */
 static int64_t clock_step(const struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;

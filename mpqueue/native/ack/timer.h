@@ -42,7 +42,8 @@ bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mp
                             uint64_t seq, uint64_t token);
 
 /* Converts the due time of a frame to a deadline. Returns 0 if the item is ready: it has no due
- * time, it is already due, or the delay is a retry delay and the consumer is ordered. */
+ * time, it is already due, or it is waiting for a retry and the consumer ignores retry delays
+ * because of mpq_keep_order(). */
 uint64_t mpq_delay_deadline(struct mpq_consumer *consumer, const struct mpq_segment *segment,
                             uint64_t offset, const struct mpq_frame *header);
 
@@ -62,7 +63,7 @@ uint64_t mpq_entry_original_seq(struct mpq_consumer *consumer, const struct mpq_
 
 /* Returns the normal rank in consumer->ready for an item, which is its seq. A copy that compaction
  * made uses the seq of its original, so that items with the same due time stay in the order of
- * their puts. An ordered consumer uses the current seq for every item. */
+ * their puts. After mpq_keep_order(), the rank is always the item's current seq. */
 uint64_t mpq_ready_rank(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Makes every item whose delay has ended ready for delivery. Returns MPQ_OK or MPQ_MEMORY. */

@@ -9,10 +9,11 @@
  * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
  *     zeros for corruption.
  * I3. No hole is made while a zero-copy view, a backup or a hard link may need the resolved frames.
- *     The segment then keeps its share of max_segments, and each reclamation tries again. A corrupt
- *     segment gets no holes either, but counts as trimmed.
- * I4. The roll record is updated before MPQ_BYTE_VIEWS is tested. A backup that locks the file
- *     after that test can therefore tell that the segment was trimmed. */
+ *     In the meantime, the segment counts toward max_segments as before, and each reclamation tries
+ *     again. A corrupt segment gets no holes either, but counts as trimmed.
+ * I4. Trimming first stores trimmed_bytes in the roll record, and then checks that no backup has
+ *     locked the file (MPQ_BYTE_VIEWS). A backup that locks the file after that check can therefore
+ *     tell that the segment was trimmed. */
 #include "ack/trim.h"
 
 #include <errno.h>
@@ -25,12 +26,12 @@
 #include "log/segment.h"
 #include "producer/dedup_file.h"
 
-#define HOLES_MAX 64u /* per segment, unless the disk is nearly full; each costs a system call */
+#define HOLES_MAX 64u /* limits the system calls per segment, unless the disk is nearly full */
 
 struct trim {
     struct mpq_queue *queue;
     struct mpq_segment *mapping;
-    uint64_t committed_mark_number; /* the highest that both cursor slots have committed */
+    uint64_t committed_mark_number; /* the lower of the values in the two cursor slots */
     uint64_t min_hole; /* in bytes */
 };
 

@@ -7,8 +7,8 @@
  * I1. A segment file is never reused while it has views. Reuse requires an exclusive lock on
  *     MPQ_BYTE_VIEWS. If that lock is unavailable, the file is unlinked instead, and the views stay
  *     valid.
- * I2. A segment with views cannot be trimmed. While such segments take up too much of max_segments
- *     or the disk, bodies in later segments are copied instead of viewed. */
+ * I2. A segment with views cannot be trimmed. Therefore, while slow items keep too many earlier
+ *     segments on disk, the bodies in later segments are copied instead of viewed. */
 #include <fcntl.h>
 
 #include "shm/control.h"
@@ -85,7 +85,7 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 {
     /* SYNC reuse: the caller's reads of the body must complete before oldest_generation is loaded.
      * This fence pairs with the store in advance_ring(). A producer reuses a segment file only
-     * after that store, so the body was intact if the segment has not been freed yet. */
+     * after that store, so the body was intact if oldest_generation has not passed its segment. */
     atomic_thread_fence(memory_order_acquire);
     const uint64_t generation = item->segment->generation;
     if (MPQ_LIKELY(mpq_load(consumer->queue->control->oldest_generation) <= generation))

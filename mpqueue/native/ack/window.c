@@ -7,7 +7,8 @@
  *
  * The window start passes resolved items. It also passes an unresolved item, which then becomes
  * held (see held.c), in three cases:
- * - The item is delayed or already has a mark. Holding it then usually costs no write.
+ * - The item is delayed or already has a mark. Holding it usually needs no further write, because
+ *   its mark is already stored.
  * - The window is full.
  * - The item would keep resolved segments from being reclaimed.
  *
@@ -30,10 +31,10 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
     return entry;
 }
 
-/* Returns true if the entry should be held so that later segments can be reclaimed. For that, the
- * read position must be at least two segments ahead of the entry, or one if max_segments allows no
- * further segment. Items in flight must also take up at most half of the space in between. A large
- * batch that is in flight is not held, because holding it would free nothing. */
+/* Returns true if the entry should be held so that later segments can be reclaimed. There are two
+ * conditions. First, the read position is at least two segments ahead of the entry, or one segment
+ * if the queue has reached max_segments. Second, the items in flight fill at most half of that many
+ * segments, because holding a large batch would free nothing. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);

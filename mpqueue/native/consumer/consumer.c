@@ -182,8 +182,8 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
         pthread_mutex_init(&consumer->cursor_mutex, NULL);
         consumer->role_lock = lock;
         consumer->incarnation = queue->incarnation;
-        /* No other thread knows this consumer yet, but the mutex is needed because loading the
-         * state can start the cursor writer thread. */
+        /* Lock the mutex although the consumer is new, because loading the state can start the
+         * cursor writer thread. */
         mpq_mutex_lock(&consumer->mutex);
         status = load_state_guarded(consumer, error);
         mpq_mutex_unlock(&consumer->mutex);

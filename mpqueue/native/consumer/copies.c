@@ -3,9 +3,10 @@
  * The ready heap orders a copy by the seq of its original, but a copy enters the heap only when the
  * scan reaches it. The scan therefore runs ahead when the order depends on an unread copy.
  *
- * I1. consumer->copies covers the position and the due time of every unread copy.
- * I2. Resolving an original overwrites the due time in its mark. If a crash undoes that ack, the
- *     original takes its due time and attempts from the copy, which was made durable first. */
+ * I1. The position and the due time of every unread copy are within the bounds in consumer->copies.
+ * I2. Acking the original of a copy overwrites the due time in the original's mark. If a crash
+ *     undoes that ack, the original takes its due time and attempts from the copy, which was made
+ *     durable first. */
 #include "consumer/copies.h"
 
 #include <stdlib.h>
@@ -157,8 +158,9 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Skip the search if no item was ever moved and none is held. moved_items alone is not
-     * sufficient, because a power cut can reset it to 0. The originals are then still held. */
+    /* Skip the search if no item was ever moved and none is held. Testing moved_items alone would
+     * miss copies, because a power cut can reset it to 0. In that case their originals are still
+     * held, which the second test detects. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

@@ -58,8 +58,8 @@ static void read_ready(struct mpq_consumer *consumer, struct mpq_item *items, ui
 {
     for (struct mpq_entry *entry = ready_after(consumer, NULL); entry != NULL && *found < count;
          entry = ready_after(consumer, entry)) {
-        /* Omit corrupt items, which a later reserve records as lost, and items that it will move to
-         * the dead-letter queue. Suspects are not omitted. */
+        /* Omit the items that a reserve would not deliver: corrupt items, and items that it will
+         * move to the dead-letter queue. Suspects are included. */
         if (!awaits_dead_letter(consumer, entry) &&
             mpq_entry_read_item(consumer, entry, &items[*found], error) == MPQ_OK)
             ++*found;

@@ -69,8 +69,8 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Returns true if the scan cannot reach the end of `range`, a range of seqs, because a put has not
- * been published or flushed yet. */
+/* Returns true if an unpublished or unflushed put has stopped the scan before the seq
+ * range->end. */
 static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -191,8 +191,9 @@ static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wa
 }
 
 /* Finds the next item to deliver. Returns MPQ_AGAIN if items must be dead-lettered or compacted
- * first, which the caller does by calling mpq_reserve_wait(). `wanted` is the size of the batch
- * that this item begins, or 0 for a later item, so that compaction does not cut a batch short. */
+ * first, which the caller does by calling mpq_reserve_wait(). For the first item of a batch,
+ * `wanted` is the size of the batch. For later items it is 0, which prevents compaction from
+ * cutting the batch short. */
 static inline mpq_status next_ready(struct mpq_consumer *consumer, struct mpq_range *range,
                                     uint32_t wanted, struct mpq_scan_result *out,
                                     struct mpq_error *error)
@@ -248,8 +249,9 @@ static mpq_status reserve_one(struct mpq_consumer *consumer, struct mpq_range *r
                               struct mpq_buffer *buffer, struct mpq_error *error)
 {
     struct mpq_scan_result out;
-    /* Expire leases only at the start of a batch, so that it cannot contain an item twice. Delays
-     * are checked for every item, so that an item that is already due keeps its place. */
+    /* Expire leases only at the start of a batch. Otherwise an item's lease could expire while the
+     * batch is being filled, and the batch would contain that item twice. Delays are checked for
+     * every item, so that newer items do not overtake an item that has become due. */
     if (wanted != 0 ? check_pending(consumer, error)
                     : consumer->delays.count != 0 && mpq_delays_expire(consumer, error) != MPQ_OK)
         return error->status;

@@ -37,9 +37,10 @@ struct wanted {
 
 /* Returns true if the fast path can be used. The ready heap must be empty, no delayed item or dead
  * letter may be due, and no error may be pending. Leases must be off, and the handle must not be
- * shut down with `immediate`. consumer->alone must be 0 and the limit on attempts must not be 1,
- * because a last attempt needs confirmation (see ack/attempts.c). The last scan must not have
- * stopped at an unpublished frame, and consumer->idle_waits must be 0. */
+ * shut down with `immediate`. The fast path does not track whether an item is in flight alone on
+ * its last attempt (see ack/attempts.c), so consumer->alone must be 0 and max_attempts must not be
+ * 1. The last scan must not have stopped at an unpublished frame, and consumer->idle_waits must be
+ * 0. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;

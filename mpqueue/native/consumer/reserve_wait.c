@@ -6,12 +6,12 @@
  * If the producer died before flushing the head, the consumer flushes it.
  *
  * If several threads wait, a put wakes only one of them. Likewise, only one thread, the poller,
- * checks the queue at the usual short interval.
+ * checks the queue every MPQ_WAIT_INTERVAL_NS. The others sleep longer.
  *
- * I1. Under these policies, a gap is durable before the consumer passes it.
+ * I1. Under `sync` and `group`, a gap is durable before the consumer passes it.
  * I2. A thread that stops waiting wakes another if there is more work than it will take itself.
- * I3. A put wakes every thread once the consumer has peeked or started a notification thread,
- *     because a woken thread may then not take the item. */
+ * I3. Once the consumer has peeked or started a notification thread, a put wakes every thread.
+ *     Waking only one could wake a thread that leaves the item in the queue. */
 #include "consumer/reserve_wait.h"
 
 #include "shm/control.h"
@@ -276,7 +276,7 @@ mpq_status mpq_checkpoint(struct mpq_consumer *consumer, const struct mpq_call *
         status = mpq_cursor_write(consumer, error);
     if (status == MPQ_OK) {
         mpq_reclaim(consumer);
-        mpq_dead_letter_retry_now(consumer); /* Reclamation may have freed the space it needs. */
+        mpq_dead_letter_retry_now(consumer); /* Reclamation may have made room for dead letters. */
     }
     mpq_exit(consumer->queue);
     return status;

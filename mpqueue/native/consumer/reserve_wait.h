@@ -6,13 +6,13 @@
 
 /* Returns true if the frame at the read position is not yet durable and no live producer will
  * publish or flush it, or if its header cannot be read. Always returns false under the policies
- * `none` and `interval`, and if the queue is poisoned. If `map` is false, the function maps no
- * segment, and returns true if it would need to map one to examine the frame. */
+ * `none` and `interval`, and if the queue is poisoned. If `map` is false, the function maps no new
+ * segment, so a frame in any segment other than consumer->segment counts as unreadable. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
-/* Returns true if a reserve could return an item or an error, or has moves to perform. If `rescan`
- * is true, an unpublished frame at which the scan stopped counts as work. The caller holds
- * consumer->mutex. */
+/* Returns true if a reserve could return an item or an error, or if items are waiting to be
+ * dead-lettered or compacted. If `rescan` is true, an unpublished frame at which the scan stopped
+ * counts as work. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
 #endif

@@ -89,9 +89,9 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Starts tracking the mark of the frame at the read position. Within the ack window, the
- * window decides whether an item is resolved. A crash can leave a mark that disagrees, so the mark
- * is corrected before the window start passes it. */
+/* Starts tracking the mark of the frame at the read position. After a crash, the mark and the ack
+ * window can disagree about whether the item is resolved. The window is right, so the mark is
+ * corrected now. Once the window start has passed the item, only the mark counts. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -165,8 +165,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
     return step_published(consumer, out, error);
 }
 
-/* The scan asks the kernel to read this much data ahead. The kernel truncates a request that
- * exceeds the device's readahead size, whose default is the size of one step. */
+/* The scan asks the kernel to read this much data ahead. It does so in steps of READ_AHEAD_STEP,
+ * the default readahead size of a device, because the kernel truncates larger requests. */
 #define READ_AHEAD_BYTES (8u << 20)
 #define READ_AHEAD_STEP (128u << 10)
 

@@ -10,9 +10,10 @@
 uint64_t mpq_visible_limit(const struct mpq_queue *queue);
 
 /* Advances the read position to the next deliverable item and describes that item in *out. The read
- * position stays at that item until the caller creates its entry. Delayed items and repeated
- * failures on the way are added to their heaps. Returns MPQ_EMPTY if no further item can be read
- * yet, and MPQ_CORRUPT if the scan found corruption. */
+ * position stays at that item until the caller creates its entry. The scan passes over delayed
+ * items and repeated failures, and adds them to the delay heap and the ready heap respectively.
+ * Returns MPQ_EMPTY if no further item can be read yet, and MPQ_CORRUPT if the scan found
+ * corruption. */
 mpq_status mpq_scan_next(struct mpq_consumer *consumer, struct mpq_scan_result *out,
                          struct mpq_error *error);
 

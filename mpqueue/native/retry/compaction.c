@@ -5,8 +5,8 @@
  * the items of the emptiest segment to the tail, as in requeue.c, one batch at a time. Delivery
  * never depends on compaction. Segments that it cannot free are trimmed (ack/trim.c).
  *
- * I1. Compaction ends. It selects only segments whose copies fill at most half of a segment, so
- *     each compacted segment frees more space than its copies take.
+ * I1. Compaction cannot go on forever. It selects only segments whose copies fill at most half of a
+ *     segment, so each compacted segment frees more space than its copies take.
  * I2. There is space for the copies, because they may use spare segments that producers cannot use.
  * I3. If an item is ready, compaction delays a reserve by at most one batch of moves for every
  *     BATCH_ITEMS items that the caller requested. */
@@ -83,8 +83,9 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* The limit of attempts for an item whose last attempt is unconfirmed, and otherwise 0. A copy
-     * cannot record that an item is a suspect, so it keeps one attempt instead. */
+    /* max_attempts for an item whose latest attempt is unconfirmed, and otherwise 0. A copy cannot
+     * record that its item is a suspect. Its attempt count is kept below this limit instead, so
+     * that it is delivered once more before it can become a dead letter. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];

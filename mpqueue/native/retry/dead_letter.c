@@ -5,8 +5,8 @@
  * I2. Attempts are counted before delivery, so an item that crashes the consumer is also
  *     dead-lettered after max_attempts.
  * I3. If an automatic move fails, the item stays unresolved and the move is retried. Later items
- *     are still delivered. In the meantime, the item counts as delayed. An ordered consumer
- *     receives the item again instead.
+ *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
+ *     mpq_keep_order() receives the item again instead.
  * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint() and
  *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock. */
 #include "retry/dead_letter.h"
@@ -148,7 +148,7 @@ static mpq_status open_dead(struct mpq_consumer *consumer, struct mpq_error *err
     args.options.segment_size = now.segment_size;
     args.options.max_segments = SEGMENTS_MAX; /* the largest allowed value */
     args.options.keep_segments = 0;
-    args.options.backoff_count = 0; /* A delay would reorder the dead letters. */
+    args.options.backoff_count = 0; /* A retry delay would reorder the dead letters. */
     args.options.max_item = now.max_item;
     args.options.durability = now.durability;
     args.options.interval_ns = now.interval_ns;
@@ -288,7 +288,7 @@ static void schedule_retry(struct mpq_consumer *consumer, uint64_t seq,
 
 /* If the consumer has called mpq_keep_order(), gives one more attempt to an item that could not be
  * dead-lettered, and returns true. Later items must not overtake that item, because the forwarder's
- * destination would then discard it as a duplicate. */
+ * sink would then mistake it for a duplicate and discard it. */
 static bool deliver_instead(struct mpq_consumer *consumer, uint64_t seq)
 {
     mpq_mutex_lock(&consumer->mutex);

@@ -13,8 +13,9 @@
 bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *entry);
 bool mpq_dead_letter_has_work(const struct mpq_consumer *consumer);
 
-/* Resolves the items below seq `end` that are waiting to be moved as skipped, so that they get no
- * dead letter. Returns their number. The caller must call mpq_resolve_commit() afterward. */
+/* Discards the items below seq `end` that are waiting to be moved to the dead-letter queue. They
+ * count as skipped and get no dead letter. Returns their number. The caller must call
+ * mpq_resolve_commit() afterward. */
 uint64_t mpq_dead_letter_discard(struct mpq_consumer *consumer, uint64_t end);
 
 /* Returns true if an item is waiting to be moved to the dead-letter queue, unless a move failed too
@@ -25,8 +26,8 @@ static inline bool mpq_dead_letter_due(const struct mpq_consumer *consumer)
 }
 
 /* Moves the items that mpq_dead_letter_schedule() queued to the dead-letter queue. Returns true if
- * any item was moved, was recorded as lost, or was made ready again because its move failed and the
- * consumer is ordered. The caller holds no lock. */
+ * any item was moved, was recorded as lost, or was made ready again after a failed move (see
+ * mpq_keep_order()). The caller holds no lock. */
 bool mpq_dead_letter_run(struct mpq_consumer *consumer);
 
 /* Repeats the moves that failed, without waiting for their retry time. The caller holds no lock. */

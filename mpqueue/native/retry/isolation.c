@@ -7,17 +7,18 @@
  * letter only if it fails while it is still alone.
  *
  * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
- *     that needs a second item causes a stall. The exception is an ordered consumer, for which no
+ *     that needs a second item causes a stall. After mpq_keep_order() there is no limit, because no
  *     item may overtake another.
  * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum, so a slow item
  *     that crashes the consumer is eventually the only item in flight at the crash.
  * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
  *     before they are delivered alongside a suspect, because they are likely to cause another
  *     crash.
- * I4. Suspects and unread items take turns, so that the pause does not grow with the number of
- *     suspects.
- * I5. A long job, which is an item that stays in flight for longer than a suspect waits, pauses
- *     delivery only once. While it is in flight, no suspect can be alone, so none blocks others. */
+ * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
+ *     items wait does not grow with the number of suspects.
+ * I5. A suspect waits up to ISOLATION_NS for the items in flight to finish. An item that takes
+ *     longer is a long job, and pauses delivery only once. While it stays in flight, suspects are
+ *     delivered without waiting, and block other items only briefly. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -30,7 +31,7 @@
 #define DOUBLINGS_MAX 8u
 #define EXCLUSION_FACTOR 6u
 #define POSTPONE_NS (250 * MPQ_MS)
-#define TURN_NS (2000 * MPQ_MS) /* After this time, a turn ends with its current suspect. */
+#define TURN_NS (2000 * MPQ_MS) /* After this time, suspects let unread items have a turn. */
 
 static bool suspect_in_flight(struct mpq_consumer *consumer)
 {
@@ -162,7 +163,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         isolation->turn_began_ns = mpq_now(consumer);
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
-    /* A suspect that is not alone blocks only briefly, which keeps other items out of its batch. */
+    /* A suspect that is not alone blocks other items only briefly. That is enough to keep them out
+     * of the batch in which it is reserved. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
     isolation->exclusion_end_ns =
         deadline(consumer, EXCLUSION_FACTOR * time_limit(consumer, entry));

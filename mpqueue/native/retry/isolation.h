@@ -21,7 +21,8 @@ bool mpq_isolation_excludes(struct mpq_consumer *consumer, const struct mpq_scan
  * the items in flight to finish. Returns false once the time limit has passed. */
 bool mpq_isolation_blocks(struct mpq_consumer *consumer);
 
-/* Records whether a reserve is withholding items because of a suspect, also in the control file. */
+/* Records whether a reserve is withholding items because of a suspect. If it is, the time limit is
+ * stored in the control file. */
 void mpq_isolation_set_blocking(struct mpq_consumer *consumer, bool blocking);
 
 #endif

@@ -4,7 +4,8 @@
  * deduplication key, unknown entries and original identity. The rest depends on the target:
  * - A dead letter records the enqueue time, attempts, reason and failure history.
  * - A copy made by a requeue records the attempts and failure history. A copy made by compaction
- *   records the due time and attempts, and only the history that the frame already had.
+ *   records the due time and attempts. It keeps any failure history that is stored in the original
+ *   frame, but adds none.
  * - A dead letter that is redriven (moved back into its queue) starts with no attempts or failure
  *   history. An item that park() stored in the dead-letter queue keeps both when it returns.
  *

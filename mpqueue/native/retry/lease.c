@@ -17,7 +17,7 @@
 #include "retry/nack.h"
 
 /* Leases whose deadlines are at most this far apart count as expiring together. The value is far
- * more than the time between two reserves of a batch. */
+ * larger than the time between reserving two items of one batch. */
 #define TOGETHER_NS (50 * MPQ_MS)
 
 static void set_lease(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
@@ -30,8 +30,9 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
-    /* mpq_process_deadlines() has normally made room in the lease heap already, and has reported
-     * any failure to allocate it. */
+    /* If memory runs out here, the item gets no lease. That is rare, because
+     * mpq_process_deadlines() normally makes room in the heap first, and reports an error if it
+     * cannot. */
     if (ns != 0 && !consumer->supervised && !consumer->ordered &&
         mpq_heap_reserve(consumer->queue->io, &consumer->leases))
         set_lease(consumer, entry, ns);

@@ -3,7 +3,8 @@
  * The item stays in its frame and keeps its seq. A delay is stored in the frame's mark.
  *
  * Items that fail together would also be retried together, so one bad item could keep the others
- * from ever finishing. From SEPARATE_ATTEMPTS on, such items get different random delays.
+ * from ever finishing. Once they have had SEPARATE_ATTEMPTS attempts, such items get different
+ * random delays.
  *
  * I1. A nack needs no space in the queue or on the disk.
  * I2. A failed attempt that reaches max_attempts is not followed by a delay, because the item will
@@ -58,8 +59,9 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* An item remains a suspect until it has had its attempt in isolation. An item becomes a
-     * suspect if its last attempt failed for an unknown cause while other items were in flight. */
+    /* Ending a delivery normally confirms the attempt, with two exceptions. If the last allowed
+     * attempt failed for an unknown cause, the flag is left unchanged, so an item that was not
+     * alone becomes a suspect. A suspect whose delivery was not counted remains a suspect. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
     if (count_attempt)

@@ -16,9 +16,10 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
  * shortened at random by up to half, so that the items are not delivered together again. */
 uint64_t mpq_expiry_backoff(struct mpq_queue *queue, uint32_t attempts);
 
-/* Delays a ready item by a random backoff if it was in flight when a consumer crashed, has had at
- * least three attempts, and other items are in flight now. Does nothing during a peek or if
- * attempts are limited. Returns true if the item was delayed. */
+/* Keeps the items that were in flight when a consumer crashed from being delivered together again.
+ * Delays such a ready item by a random backoff if it has had at least three attempts and other
+ * items are in flight now. Does nothing during a peek or if max_attempts is set. Returns true if
+ * the item was delayed. */
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 #endif
