@@ -1,7 +1,8 @@
 /* descriptor.h - File descriptors that stay open between calls.
  *
- * A process that daemonizes closes every descriptor and reuses the numbers for its own files. A
- * stored number is therefore verified before each use and before it is closed. */
+ * A process that daemonizes closes every descriptor and reuses the numbers for its own files.
+ * Before a stored descriptor is used or closed, these functions therefore check that it still
+ * refers to the file that mpqueue opened. */
 #ifndef MPQ_BASE_DESCRIPTOR_H
 #define MPQ_BASE_DESCRIPTOR_H
 

@@ -1,6 +1,7 @@
 /* error.c - Status names and the formatting of error messages.
  *
- * I1. A message is always NUL-terminated, and shortening it preserves its end. */
+ * I1. A message is always NUL-terminated. A message that is too long keeps its end, which states
+ *     the remedy. */
 #include "base/error.h"
 
 #include <errno.h>

@@ -59,7 +59,8 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
             return;
         /* Use the directory's group only if that group is likely to share the queue. Sharing is
          * unlikely if the directory is world-writable, like /tmp, or if it is the queue's parent
-         * and the group cannot write to it. */
+         * and the group cannot write to it. Root always copies the owner and group from another
+         * user's directory. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
@@ -124,7 +125,7 @@ static int sys_unlink(MPQ_UNUSED mpq_io *io, int dirfd, const char *name)
 {
     const int rc = unlinkat(dirfd, name, 0);
     if (rc != 0 && errno == EISDIR && mpq_name_kind(name) == MPQ_NAME_NEW_META)
-        return unlinkat(dirfd, name, AT_REMOVEDIR); /* a process was killed in sys_mkdir() */
+        return unlinkat(dirfd, name, AT_REMOVEDIR); /* left by a process killed in sys_mkdir() */
     return rc;
 }
 
@@ -268,7 +269,7 @@ static int sys_chmod(MPQ_UNUSED mpq_io *io, int fd, mode_t mode)
 static int sys_no_cow(MPQ_UNUSED mpq_io *io, int fd)
 {
     int flags = 0;
-    /* The type of ioctl()'s request differs between C libraries. */
+    /* Use syscall(), because the type of ioctl()'s request differs between C libraries. */
     if (syscall(SYS_ioctl, fd, MPQ_FS_IOC_GETFLAGS, &flags) != 0)
         return -1;
     if (flags & MPQ_FS_NOCOW_FL)
@@ -407,8 +408,8 @@ extern int sem_clockwait(sem_t *, clockid_t, const struct timespec *) __attribut
 
 static int sys_sem_wait(mpq_io *io, void *sem, uint64_t timeout_ns)
 {
-    /* musl converts the deadline back to an interval before it sleeps, so setting the system clock
-     * does not prolong the sleep. */
+    /* Without sem_clockwait, the deadline is a wall-clock time. On musl, setting the system clock
+     * still cannot prolong the sleep, because musl converts the deadline back to an interval. */
     uint64_t until = (sem_clockwait ? sys_monotonic_ns(io) : sys_wall_ns(io)) + timeout_ns;
     struct timespec deadline = {(time_t)(until / NS), (long)(until % NS)};
     return sem_clockwait ? sem_clockwait(sem, CLOCK_MONOTONIC, &deadline)

@@ -95,7 +95,7 @@ struct mpq_io {
 /* The table that makes real system calls. */
 extern const struct mpq_io mpq_io_system;
 
-/* Derives a directory mode from a file mode by adding search permission for every reader. */
+/* Derives a directory mode from a file mode by adding the x bit wherever the r bit is set. */
 static inline mode_t mpq_directory_mode(mode_t files)
 {
     return files | ((files & 0444) >> 2);

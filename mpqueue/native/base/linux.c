@@ -3,8 +3,8 @@
  * A process's start time distinguishes it from a later process with the same id. The fork page is
  * memory that the kernel zeroes in a forked child.
  *
- * I1. Code that works only on Linux belongs in base/. tests/project/tidy/test_layers.py checks
- * this. */
+ * I1. Code that works only on Linux belongs in base/. This is checked by
+ *     tests/project/tidy/test_layers.py. */
 #include "base/linux.h"
 
 #include <fcntl.h>

@@ -2,8 +2,8 @@
  * microsecond.
  *
  * Locking takes one atomic instruction and unlocking is a plain store. This is cheaper than a
- * pthread mutex, which matters because each item needs three lock operations. Unlocking does not
- * wake waiters, so they poll with exponential backoff of up to 0.8 ms. */
+ * pthread mutex, which matters because a mutex is locked three times for each item. Unlocking does
+ * not wake waiters, so they poll with exponential backoff of up to 0.8 ms. */
 #ifndef MPQ_BASE_MUTEX_H
 #define MPQ_BASE_MUTEX_H
 

@@ -1,7 +1,8 @@
 /* names.c - Classify directory entries by name.
  *
- * A name that matches no pattern is foreign. That includes `corrupt`, `dead` and `destroyed`, which
- * the core handles separately. Destroying a queue does not delete other foreign files.
+ * A name that matches no pattern is classified as foreign, and destroying a queue normally leaves
+ * it alone. The exceptions are `corrupt`, `dead` and `destroyed`, which match no pattern but belong
+ * to the queue. The core handles them separately.
  *
  * I1. A name is classified as a queue file only if all of it matches a pattern. */
 #include "base/names.h"

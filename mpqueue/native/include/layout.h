@@ -33,8 +33,8 @@
  *   poisoned     Rejecting puts because a flush failed.
  *
  * Checksums are XXH64, except in the control file's tail and consumer records, which use a weighted
- * sum. A frame's seed combines the queue's hash seed, the generation and the file offset, so a
- * frame is valid only in the place for which it was written. */
+ * sum. The seed of a frame's checksums combines the queue's hash seed, the generation and the file
+ * offset, so a frame is valid only in the place for which it was written. */
 #ifndef MPQ_LAYOUT_H
 #define MPQ_LAYOUT_H
 
@@ -67,8 +67,8 @@
 #define MPQ_READY 0x33u
 #define MPQ_GAP 0x55u
 #define MPQ_PAD 0x66u
-/* The marks. A frame with a mark is published, like one in state MPQ_READY. The rest of the state
- * word depends on the code:
+/* The state codes of marks, which record whether an item is held or resolved. A frame with a mark
+ * is published, like one in state MPQ_READY. The rest of the state word depends on the code:
  *   DELAYED  The producer's incarnation. The item is held, and its extension has the due time.
  *   HELD     4 check bits, 16 bits of attempts, and 36 bits for the due time of a retry.
  *   RESOLVED 4 check bits and a 52-bit mark number. The mark takes effect when
@@ -77,9 +77,11 @@
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_RESOLVED 0x69u
-/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The values 0 and 1
- * mean that there is no due time. Any value except 0 also means that the last attempt is confirmed:
- * no other item can have caused it to fail (see ack/attempts.c). */
+/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The value 0 means
+ * that there is no due time and that the last attempt is not confirmed. The value 1 means that
+ * there is no due time and that the attempt is confirmed, and a higher value is the due time of a
+ * confirmed attempt. An attempt is confirmed if no other item can have caused it to fail (see
+ * ack/attempts.c). */
 #define MPQ_MARK_DUE_SHIFT 26
 /* The state of the first frame of a hole. A hole is a series of resolved frames whose disk blocks
  * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
@@ -95,7 +97,7 @@
 #define MPQ_FRAME_HEADER 48u
 
 /* Frame flags. They are included in the header's checksum (header_hash). */
-#define MPQ_FLAG_PAD 0x0001u /* padding, which uses no sequence number and is skipped */
+#define MPQ_FLAG_PAD 0x0001u /* padding: the frame has no item, and readers skip it */
 #define MPQ_FLAG_BATCH 0x0002u /* part of an atomic batch of two or more consecutive frames */
 #define MPQ_FLAG_BATCH_FIRST 0x0004u /* first frame of a batch */
 #define MPQ_FLAG_BATCH_LAST 0x0008u /* last frame of a batch */
@@ -132,7 +134,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_EXT_ATTEMPTS 2u /* number of earlier delivery attempts, as a u32 */
 #define MPQ_EXT_ORIGIN 3u /* the item's original ID: u8 uuid[16], u64 epoch, u64 seq */
 #define MPQ_EXT_KEY 4u /* deduplication key, 1 .. MPQ_DEDUP_KEY_MAX bytes */
-#define MPQ_DEDUP_KEY_MAX 1024u /* maximum size in bytes before encryption, which adds 16 */
+/* The maximum size of a deduplication key in bytes. Encrypting the key adds 16 bytes. */
+#define MPQ_DEDUP_KEY_MAX 1024u
 #define MPQ_DEDUP_MASK 32u
 #define MPQ_EXT_HEADERS 5u /* repeated {u16 key_length, u16 value_length, key, value}, UTF-8 */
 #define MPQ_EXT_CONTENT_TYPE 6u /* content type of the body, in UTF-8 */
@@ -160,8 +163,8 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
 #define MPQ_POSITION_GEN(pos) ((uint64_t)(pos) >> MPQ_POSITION_BITS)
 #define MPQ_POSITION_OFF(pos) (((uint64_t)(pos) & ((1ULL << MPQ_POSITION_BITS) - 1)) << 5)
 
-/* The static header of a segment. It is synced before the segment file gets its final name, and is
- * read-only afterward. */
+/* The static header of a segment, which identifies the file. It is synced before the segment file
+ * gets its final name, and is read-only afterward. */
 struct mpq_segment_header {
     uint64_t magic;
     uint32_t version;
@@ -187,12 +190,12 @@ struct mpq_roll {
     uint64_t previous_seq;
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
-    /* Set to 1 when the window start has passed this segment but the file stays on disk, because it
-     * has held items or will be reused. Later segments may then be reclaimed before this one.
-     * Recovery reads this field only if the cursor file is lost. */
+    /* Set to 1 if the segment's file stays on disk after the window start has passed it, because it
+     * has held items or will be reused. The flag shows that later segments may have been reclaimed
+     * before this one. Recovery reads this field only if the cursor file is lost. */
     uint64_t detached;
-    /* 0 until the segment is trimmed. After that, the number of bytes that count toward
-     * max_segments. Trimming frees the disk blocks of a segment's resolved frames. */
+    /* The number of bytes of a trimmed segment that count toward max_segments, or 0 if the segment
+     * was never trimmed. Trimming frees the disk blocks of a segment's resolved frames. */
     uint64_t trimmed_bytes;
     uint64_t reserved[5];
     /* Checksum of the preceding bytes. The seed is hash_seed + generation * MPQ_SEED_GENERATION. */
@@ -265,7 +268,8 @@ _Static_assert(sizeof(struct mpq_encryption_key) == 32, "a key's entry is 32 byt
 
 #define MPQ_MAX_PREVIOUS_UUIDS 32u
 
-/* Identifies a queue from which this backup was copied, directly or through other backups. */
+/* Identifies an ancestor of a backup: the queue from which the backup was copied or, if that queue
+ * was itself a backup, one of its ancestors. */
 struct mpq_previous_uuid {
     uint8_t uuid[16]; /* used in the ids of items that were put into that queue */
     uint64_t epoch; /* last epoch in which the UUID was in use */
@@ -291,18 +295,19 @@ struct mpq_meta_slot {
     uint32_t sealed;
     uint32_t directory_inode; /* low 32 bits of the inode of the queue's directory; 0 if unknown */
     struct mpq_options options;
-    uint8_t own_uuid[16]; /* a backup's own UUID, used in the ids of new items */
+    /* A backup's own UUID, which is part of the ids of the items that are put into the backup. */
+    uint8_t own_uuid[16];
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
-    /* The most recent UUIDs that the queue had before it was copied, oldest first. If the last
-     * entry's epoch equals `epoch`, the backup has not been opened yet. */
+    /* The UUIDs of this backup's most recent ancestors, oldest first. If the last entry's epoch
+     * equals `epoch`, the backup has not been opened yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     uint8_t reserved[744];
     uint32_t encryption_key_count; /* 0 if no encryption key has been used */
     uint32_t reserved1;
     struct mpq_encryption_key encryption_keys[MPQ_MAX_ENCRYPTION_KEYS]; /* oldest first */
-    /* The secret that protects deduplication keys in an encrypted queue, masked with a value
-     * derived from the newest encryption key. See codecs/keys.py. */
+    /* In an encrypted queue, a secret protects the deduplication keys. This field stores that
+     * secret, masked with a value derived from the newest encryption key. See codecs/keys.py. */
     uint8_t dedup_mask[MPQ_DEDUP_MASK];
     uint8_t reserved2[1488];
     uint64_t hash; /* checksum of the preceding bytes, with seed 0 */
@@ -330,8 +335,8 @@ _Static_assert(offsetof(struct mpq_meta_slot, reserved2) == MPQ_META_SNAPSHOT_BY
 /* In format 1, the ack bitmap is followed by up to this many attempt counts. */
 #define MPQ_CURSOR_ATTEMPTS 224u
 
-/* The distance between the two slots. Only the header and the used part of the ack bitmap are
- * written. */
+/* The distance in bytes between the two cursor slots. A write covers only a slot's header and the
+ * used part of its ack bitmap. */
 #define MPQ_CURSOR_SLOT_BYTES(window)                                                              \
     (((uint64_t)MPQ_CURSOR_HEADER + (uint64_t)(window) / 8 +                                       \
       MPQ_CURSOR_ATTEMPTS * sizeof(struct mpq_cursor_attempt) + MPQ_PAGE - 1) &                    \
@@ -345,7 +350,7 @@ struct mpq_cursor_attempt {
 
 struct mpq_totals { /* Lifetime counters. The cursor preserves them across system crashes. */
     uint64_t resolved_items; /* acked + gaps + lost + skipped */
-    uint64_t resolved_bytes; /* total extent of the resolved items, where known */
+    uint64_t resolved_bytes; /* total extent of resolved items, omitting unknown extents */
     uint64_t acked_items;
     uint64_t gap_items; /* claims whose producer died or failed */
     uint64_t lost_items; /* items lost to corruption */
@@ -401,9 +406,9 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
 #define MPQ_BATCH_MAX 4096u /* maximum number of items in one claim */
 
 /* The number of slots for deduplication keys, both in the control file and in the `keys` file. Keys
- * are numbered consecutively, and a key's slot is its number modulo this value. The window consists
- * of the newest `window` keys. There are MPQ_BATCH_MAX extra slots, so that a batch does not
- * overwrite keys that were still in the window when the batch was claimed. */
+ * are numbered consecutively, and a key's slot is its number modulo this value. Deduplication uses
+ * the newest `window` keys. There are MPQ_BATCH_MAX extra slots, so that adding the keys of a batch
+ * does not overwrite any key that was in use before the batch. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
 /* The `keys` file is an array of MPQ_DEDUP_SLOTS records, each with its own checksum. An unused
@@ -433,7 +438,7 @@ struct mpq_dedup_slot {
  * the last part of the control file, and exists only if key_window is set. */
 struct mpq_dedup_ring {
     _Atomic uint64_t count; /* number of the newest key */
-    _Atomic uint64_t saved; /* valid keys up to this number have been saved in the `keys` file */
+    _Atomic uint64_t saved; /* the `keys` file is up to date through this key number */
     _Atomic uint64_t corrupt; /* number of corrupt records that the last rebuild found */
     _Atomic uint64_t reserved[13];
 };
@@ -472,8 +477,9 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t window_start;
     _Atomic uint64_t window_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
-    /* The new value of that ack window word. A new consumer stores it again, in case the previous
-     * consumer died before updating the word. */
+    /* The new value of the ack window word at word_index. A consumer commits this record before it
+     * updates that word, so the next consumer stores the value again in case the previous one died
+     * in between. */
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
@@ -484,8 +490,8 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
 _Static_assert(sizeof(struct mpq_consumer_record) == MPQ_LINE, "the record fills one cache line");
 
 /* The ack bits of 32 consecutive items: value = (seq / 32) << 32 | bits, and complement = ~value.
- * If the upper half of `value` belongs to other sequence numbers, or `complement` is wrong, none of
- * the 32 items counts as acked. */
+ * The upper half of `value` thus identifies the 32 items. If it identifies other items, or
+ * `complement` is wrong, none of the 32 items counts as acked. */
 struct mpq_window_word {
     _Atomic uint64_t value;
     _Atomic uint64_t complement;
@@ -515,8 +521,9 @@ struct mpq_member {
     _Atomic uint64_t pid_namespace; /* inode of /proc/self/ns/pid */
     char command[16];
     _Atomic uint32_t role;
-    /* Set if the member's file lock depends on an open descriptor, so that a stray close() can
-     * release the lock. See shm/file_lock.c. */
+    /* Set if the member has a weak lock, which is a file lock that depends on an open descriptor.
+     * Other code in the process can release such a lock by accidentally closing the descriptor. See
+     * shm/file_lock.c. */
     _Atomic uint32_t weak;
     _Atomic uint64_t joined_at; /* when the member joined, in ns since 1970 */
     _Atomic uint64_t enqueued_items;
@@ -561,8 +568,9 @@ struct mpq_control {
     _Atomic uint64_t files_stamp;
     uint8_t pad0[72];
 
-    /* The header lock (incarnation << 1 | waiters bit) and the tail share one 128-byte block, so
-     * that a claim transfers as few cache lines between cores as possible. */
+    /* `owner` is the header lock's owner word (incarnation << 1 | waiters bit). It and the tail
+     * share one 128-byte block, so that a claim transfers as few cache lines between cores as
+     * possible. */
     _Alignas(MPQ_LINE) _Atomic uint64_t owner;
     _Atomic uint64_t tail_select;
     struct mpq_tail tail[2];
@@ -580,19 +588,22 @@ struct mpq_control {
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
-    _Atomic uint32_t settings_pending; /* set while meta may have newer settings than this file */
+    /* Set while a change of the options or the seal may have reached meta but not this file. */
+    _Atomic uint32_t settings_pending;
     _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
-    _Atomic uint64_t semaphore_device; /* st_dev of the first opener's semaphore, 0 if unknown */
+    _Atomic uint64_t semaphore_device; /* st_dev of the members' semaphore, 0 if unknown */
     _Atomic uint64_t semaphore_inode; /* st_ino of the same semaphore */
-    /* The generation of the newest spare segment. A spare segment is prepared beyond the producers'
-     * limit on segments, and receives the items that the consumer moves to the tail. */
+    /* The generation of the newest spare segment. When producers have reached their limit on
+     * segments, the consumer can still add a spare segment for the items that it moves to the
+     * tail. */
     _Atomic uint64_t spare_generation;
-    /* The size of the detached segments, in whole segments, which counts toward max_segments. A
-     * segment is detached if it stays on disk for its held items while later ones are reclaimed. A
-     * trimmed segment contributes only its trimmed_bytes. The total is rounded up, so it is 0 only
-     * if no segment is detached. */
+    /* The space that the detached segments take, measured in segments. It counts toward
+     * max_segments. A segment is detached if it stays on disk for its held items while later ones
+     * are reclaimed. A trimmed segment contributes only its trimmed_bytes. The total is rounded up,
+     * so it is 0 only if no segment is detached. */
     _Atomic uint64_t held_segments;
-    /* Options that can change while the queue is open. They are not read atomically as a group. */
+    /* Options that can change while the queue is open. During a change, a reader may see a mixture
+     * of old and new values. */
     _Alignas(MPQ_LINE) _Atomic uint64_t capacity;
     _Atomic uint64_t max_bytes;
     _Atomic uint64_t max_item;
@@ -630,7 +641,7 @@ struct mpq_control {
      * or 0. */
     _Atomic uint64_t blocked_on_claim;
     _Atomic uint64_t cursor_writes;
-    _Atomic uint64_t unreclaimed; /* gauge: segments left to reclaim after a failed removal */
+    _Atomic uint64_t unreclaimed; /* gauge: segments still to reclaim after a deletion failed */
     _Atomic uint64_t corrupt_saved;
     _Atomic uint64_t corrupt_skipped;
     _Atomic uint64_t reserved_bytes; /* gauge: total extent of the items in flight */
@@ -658,8 +669,8 @@ struct mpq_control {
     _Atomic uint32_t items_waiting;
     _Alignas(MPQ_LINE) _Atomic uint32_t space_event;
     _Atomic uint32_t space_waiting;
-    /* The size of the segment that a put last failed to allocate on disk, or 0 if a put has
-     * allocated one since. It is only used for diagnosis. */
+    /* The size of the last segment that a put could not allocate on disk. A put that succeeds in
+     * allocating a segment resets this to 0. It is only used for diagnosis. */
     _Atomic uint64_t refused_bytes;
     /* The sequence number of the last item that could not be dead-lettered, or 0. The item may have
      * been resolved since. It is only used for diagnosis. */
@@ -671,7 +682,8 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* No segment above this generation has received a large body. See producer/body.c. */
+    /* An upper bound on the generations of the segments that have received a large body (see
+     * producer/body.c). Reclamation uses it to avoid reusing their files. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */
@@ -680,8 +692,8 @@ struct mpq_control {
     _Atomic uint64_t segments_reused;
     _Atomic uint64_t segments_removed;
     _Atomic uint64_t members_dead; /* member entries reused after their owner closed or died */
-    /* No frame at or after this position has a due time. A delayed put or a delayed retry moves
-     * this position past its frame if necessary. */
+    /* All frames that have a due time are before this position. Delaying an item, by a put or for a
+     * retry, advances the position past the item's frame if necessary. */
     _Atomic uint64_t delayed_end;
     struct mpq_member retired; /* accumulated counters of former members */
     struct mpq_member shared; /* counters of the members that did not fit in the table */

@@ -16,7 +16,8 @@
  *   cursor: The file that stores acks.
  *
  * Calls are thread-safe unless noted otherwise. A call that fails fills *error if `error` is not
- * NULL. Statuses below MPQ_FULL are not failures, and may leave *error unchanged. */
+ * NULL. Statuses with a lower value than MPQ_FULL are not failures, and may leave *error
+ * unchanged. */
 #ifndef MPQ_H
 #define MPQ_H
 
@@ -47,7 +48,7 @@ typedef enum mpq_status {
     MPQ_CONSUMER_BUSY = 14, /* process error->pid is already the consumer */
     MPQ_STALE = 15,
     MPQ_OUT_OF_RANGE = 16,
-    MPQ_CORRUPT = 17, /* data is corrupt; the error gives its location and the size of the loss */
+    MPQ_CORRUPT = 17, /* data is corrupt; the error says where, and how much was lost */
     MPQ_POISONED = 18, /* an earlier flush failed with error->os_errno */
     MPQ_FLUSH_FAILED = 19, /* it is unknown whether the data reached the disk */
     MPQ_NO_SPACE = 20, /* disk full; the queue is unchanged */
@@ -98,7 +99,8 @@ uint64_t mpq_wall_ns(void);
 /* Returns a descriptor that becomes readable when the process exits, or -1 with errno set. */
 int mpq_pidfd_open(int pid);
 uint64_t mpq_xxh64(const void *data, size_t bytes, uint64_t seed);
-/* Copies and hashes in one pass. The hash matches the copy even if the source is being modified. */
+/* Copies data and returns its XXH64 hash, in one pass. The hash matches the copy even if the source
+ * is being modified. */
 uint64_t mpq_xxh64_copy(void *to, const void *from, size_t bytes, uint64_t seed);
 
 /* ---- opening --------------------------------------------------------------------------------- */
@@ -150,21 +152,21 @@ struct mpq_open_args {
 MPQ_CHECKED mpq_status mpq_open(const struct mpq_open_args *args, const struct mpq_call *call,
                                 struct mpq_queue **queue, struct mpq_error *error);
 
-/* Opens the named semaphore that is used to wait for the header lock. The caller must have created
- * the semaphore. If it does not exist or the name is NULL, the handle waits on a futex instead,
- * which affects latency but not correctness. */
+/* Opens the named semaphore on which this handle waits for the header lock. The caller must have
+ * created the semaphore. If it does not exist or the name is NULL, the handle waits on a futex
+ * instead, which affects latency but not correctness. */
 void mpq_semaphore_open(struct mpq_queue *queue, const char *semaphore_name);
-/* Records the st_dev and st_ino of the semaphore's file, or zeros if unknown. Call this right
- * after mpq_semaphore_open. If existing members use a different file, for example in another
- * /dev/shm, this handle falls back to a futex and reports MPQ_EVENT_NO_SEMAPHORE. */
+/* Records the st_dev and st_ino of the semaphore's file, or zeros if unknown. Call this right after
+ * mpq_semaphore_open. If the other members use a different file, for example because they see
+ * another /dev/shm, this handle falls back to a futex and reports MPQ_EVENT_NO_SEMAPHORE. */
 void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64_t inode);
 /* Returns the name of the queue's semaphore, "/mpq-" followed by the UUID in 32 hexadecimal digits.
  * The string is valid until mpq_free. */
 const char *mpq_semaphore_name(const struct mpq_queue *queue);
 
-/* Closes the handle's consumer, waits for calls in other threads, flushes the handle's items unless
- * the queue is poisoned, and unmaps the files. Segments that are still referenced stay mapped. The
- * handle is closed even if the flush fails. Idempotent. */
+/* Closes a handle. This closes the handle's consumer, waits for calls in other threads, flushes the
+ * handle's items unless the queue is poisoned, and unmaps the files. Segments that are still
+ * referenced stay mapped. The handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
 /* Prepares an open handle for process exit, when the timer thread of the "interval" durability
  * policy can no longer be relied on. Flushes the items that the timer would have flushed, and makes
@@ -173,8 +175,8 @@ mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
 
-/* Reads the current options, including changes made by other processes. If they are corrupt, reads
- * the options with which the handle was opened. */
+/* Reads the current options, including changes made by other processes. If they are corrupt, the
+ * result is instead the options with which the handle was opened. */
 void mpq_options_get(struct mpq_queue *queue, struct mpq_options *options);
 /* Reads the current options. Fails if they are corrupt or mpq_check_control fails. */
 MPQ_CHECKED mpq_status mpq_options_get_verified(struct mpq_queue *queue,
@@ -226,7 +228,8 @@ bool mpq_is_shut_down(const struct mpq_queue *queue);
 bool mpq_producer_blocked(const struct mpq_queue *queue);
 /* Removes the queue's own files, including its dead-letter queue and the data saved in corrupt/,
  * and then removes the directory if it is empty. Returns MPQ_ATTACHED and removes nothing if any
- * handle is open. Stores the semaphore's name for the caller to unlink. */
+ * handle is open. Stores the name of the queue's semaphore in `semaphore_name`, so that the caller
+ * can unlink the semaphore. */
 MPQ_CHECKED mpq_status mpq_destroy(const char *path, const struct mpq_io *io,
                                    char semaphore_name[48], struct mpq_error *error);
 
@@ -254,7 +257,7 @@ struct mpq_item_in {
     uint64_t enqueued_at; /* wall-clock time of the original put in ns, or 0 for now */
 };
 
-/* Puts one item without waiting. Only the first two results add an item.
+/* Puts one item without waiting. The item was added only if the result is MPQ_OK or MPQ_FLUSH.
  *   MPQ_OK     The item is published, and the durability policy requires no flush now.
  *   MPQ_FLUSH  The item is published, but a flush is needed or the next segment should be prepared.
  *              Call mpq_put_flush before reporting success.
@@ -269,10 +272,10 @@ MPQ_CHECKED mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_ite
 MPQ_CHECKED mpq_status mpq_put(struct mpq_queue *queue, const struct mpq_item_in *item,
                                const struct mpq_call *call, uint64_t *seq, uint64_t *ticket,
                                struct mpq_error *error);
-/* Atomically puts `count` items with consecutive seqs. They are published in reverse order, so
- * the consumer sees all or none. Returns MPQ_TOO_LARGE if an item exceeds max_item, or if the batch
- * exceeds 4,096 items, capacity or max_bytes. A batch of two or more items must also fit in half a
- * segment. */
+/* Atomically puts `count` items with consecutive seqs. The consumer sees all of them or none,
+ * because it reads in order and the first item is published last. Returns MPQ_TOO_LARGE if an item
+ * exceeds max_item, or if the batch exceeds 4,096 items, capacity or max_bytes. A batch of two or
+ * more items must also fit in half a segment. */
 MPQ_CHECKED mpq_status mpq_put_batch_try(struct mpq_queue *queue, const struct mpq_item_in *items,
                                          uint32_t count, uint64_t *first_seq, uint64_t *ticket,
                                          struct mpq_error *error);
@@ -297,8 +300,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* The original item of a duplicate may not have been flushed yet. This is the highest position
-     * of such an original, or 0 if there is none. */
+    /* The highest position of an earlier item that this batch duplicates and that may still need a
+     * flush, or 0 if there is none. */
     uint64_t newest;
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
@@ -317,10 +320,10 @@ MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
 /* Like mpq_put_batch, but skips items whose deduplication key is among the last key_window keys
  * that the queue accepted, or occurs earlier in the batch. Checking the keys and claiming the
- * frames is one atomic step. A duplicate gets the original item's seq, and causes MPQ_FLUSH if the
- * durability policy still requires a flush of the original. If another producer is writing an item
- * with the same key, the call waits for that producer and may return MPQ_LOCK_TIMEOUT. If `call` is
- * NULL, the call returns instead of waiting. */
+ * frames is one atomic step. A duplicate gets the original item's seq. The result is MPQ_FLUSH if
+ * the durability policy still requires a flush of that original. If another producer is writing an
+ * item with the same key, the call waits for that producer and may return MPQ_LOCK_TIMEOUT. If
+ * `call` is NULL, the function never waits, like mpq_put_batch_try. */
 MPQ_CHECKED mpq_status mpq_put_dedup(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                                      const struct mpq_call *call, uint64_t *ticket,
                                      struct mpq_error *error);
@@ -335,7 +338,8 @@ uint32_t mpq_batch_fit(struct mpq_queue *queue, const struct mpq_item_in *items,
  *
  * If another thread is closing the handle, this function waits for the final flush of that close
  * instead. The deadline applies only to that wait. A signal handler that interrupted a call on the
- * same handle must pass a deadline of 0 to avoid a deadlock. */
+ * same handle must pass a deadline of 0. Otherwise it could deadlock, because the close waits for
+ * the interrupted call. */
 MPQ_CHECKED mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket,
                                      const struct mpq_call *call, struct mpq_error *error);
 /* Makes all published items and the acks of this handle's consumer durable, under any policy. */
@@ -380,8 +384,8 @@ MPQ_CHECKED mpq_status mpq_consumer_open(struct mpq_queue *queue, const struct m
  * flight become ready again. Idempotent. */
 mpq_status mpq_consumer_close(struct mpq_consumer *consumer, struct mpq_error *error);
 void mpq_consumer_free(struct mpq_consumer *consumer);
-/* Moves a pending MPQ_CORRUPT error, which the next reserve would have returned, into *error.
- * Returns false if no such error is pending. Call this before closing the consumer, so that the
+/* If the next reserve would report a loss with MPQ_CORRUPT, stores that error in *error and returns
+ * true. The reserve then no longer reports it. Call this before closing the consumer, so that the
  * loss of items is still reported. */
 bool mpq_take_pending_loss(struct mpq_consumer *consumer, struct mpq_error *error);
 bool mpq_consumer_is_closed(const struct mpq_consumer *consumer);
@@ -401,9 +405,10 @@ MPQ_CHECKED mpq_status mpq_reserve_try(struct mpq_consumer *consumer, struct mpq
 struct mpq_range {
     uint64_t first, end;
     uint64_t next; /* output: pass this as `first` to continue after the returned item */
-    /* After MPQ_EMPTY, these outputs say why the range may still have undelivered items. */
-    bool incomplete; /* A put that may be in the range is not yet published or flushed. */
-    /* Items are waiting while one that may have caused a failure is retried alone. */
+    /* The following outputs are set after MPQ_EMPTY. If either is true, a later reserve may still
+     * find items in the range. */
+    bool incomplete; /* An unpublished or unflushed put may still add items to the range. */
+    /* Delivery is paused while a suspect is retried alone (see retry/isolation.c). */
     bool isolating;
 };
 /* Like mpq_reserve_try, but reserves only items in `range`, and copies the item into `buffer` if it
@@ -445,22 +450,22 @@ MPQ_CHECKED mpq_status mpq_reserve_run(struct mpq_consumer *consumer, struct mpq
  * clearing it starts a new lease. Returns false if the delivery has ended. */
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                         bool prefetched);
-/* Returns whether the queue has a lease_timeout, even if mpq_supervise or mpq_keep_order has turned
- * off leases for this consumer. The consumer must be open. */
+/* Returns whether the queue has a lease_timeout, regardless of whether mpq_supervise or
+ * mpq_keep_order has turned off leases for this consumer. The consumer must be open. */
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
-/* Declares that the caller supervises the processing of each item. Later deliveries have no lease.
- * They count as attempts only when mpq_count_attempt is called for them, so if the consumer dies,
- * items whose processing never started do not use up an attempt. The caller must call
- * mpq_count_attempt before it nacks, delays or dead-letters the item. `max_attempts` replaces the
- * queue's option for this consumer. */
+/* Declares that the caller, such as a worker pool's supervisor, tracks when the processing of each
+ * item starts and ends. Later deliveries have no lease, and a delivery counts as an attempt only
+ * when mpq_count_attempt is called for it. If the consumer dies, items whose processing never
+ * started thus do not use up an attempt. The caller must call mpq_count_attempt before it nacks,
+ * delays or dead-letters the item. `max_attempts` replaces the queue's option for this consumer. */
 void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
 /* Makes the consumer deliver all items in seq order, except those that were put with a delay. The
  * consumer then ignores the retry delays that earlier consumers set, and grants no leases. When an
  * item is retried alone (see retry/isolation.c), the others wait without a time limit. Call this
  * before the first reserve. */
 MPQ_CHECKED mpq_status mpq_keep_order(struct mpq_consumer *consumer, struct mpq_error *error);
-/* Declares that an error is ending the application. After the consumer is closed, its items in
- * flight are then treated as if it had crashed. */
+/* Declares that an error is ending the application. The items that are in flight when the consumer
+ * closes are then treated as if the consumer had crashed. */
 void mpq_consumer_set_failed(struct mpq_consumer *consumer);
 /* Counts a delivery as an attempt. Does nothing if it is already counted or has ended. */
 MPQ_CHECKED mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq,
@@ -505,8 +510,8 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
 MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
 /* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
- * reused while this process or a forked child references the mapping. Returns NULL on failure or
- * if space is short, in which case the caller copies the body. */
+ * reused while this process or a forked child references the mapping. Returns NULL on failure or if
+ * space is short. The caller must then copy the body instead. */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
@@ -536,8 +541,8 @@ MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uin
                                 struct mpq_error *error);
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
  * additional space. The delay is as durable as an ack. If `count_attempt` is false, the delivery
- * does not count as an attempt. If it is true and the item has reached max_attempts, the item is
- * not delayed. Blocks only under the durability policy `sync`. */
+ * does not count as an attempt. If `count_attempt` is true and the item has reached max_attempts,
+ * the item is not delayed. The call blocks only under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         bool count_attempt, uint64_t ns, struct mpq_error *error);
 /* Why a delivery ended without an ack. */
@@ -546,17 +551,17 @@ enum mpq_nack_cause {
     MPQ_CAUSE_ITEM, /* Processing this item failed. */
     MPQ_CAUSE_UNKNOWN /* Processing failed, but another item in flight may be responsible. */
 };
-/* Nacks an item and delays it by the queue's backoff, unless `cause` is MPQ_CAUSE_NONE or the item
- * has reached max_attempts. This never waits for the disk, so it can be called from a finalizer or
- * for a whole batch. */
+/* Nacks an item and delays it by the queue's backoff. There is no delay if `cause` is
+ * MPQ_CAUSE_NONE or the item has reached max_attempts. This function never waits for the disk, so
+ * it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
  * backoff_jitter is set, each call shortens the backoff by a new random amount. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
-/* Moves the item to the tail, ignoring capacity and max_bytes. The item keeps its id and its
- * attempts, except that it always gets at least one more attempt. After MPQ_FULL (no free segment)
- * or MPQ_NO_SPACE, the item is still in flight. May block. */
+/* Moves the item to the tail, ignoring capacity and max_bytes. The item keeps its id and its count
+ * of attempts, but it is delivered at least once more even if it has reached max_attempts. After
+ * MPQ_FULL (no free segment) or MPQ_NO_SPACE, the item is still in flight. May block. */
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
 /* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
@@ -575,7 +580,7 @@ MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t 
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
  * ended, and its lease has not expired. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
-/* Returns false if mpq_record_failure would ignore failure descriptions, so that the caller can
+/* Returns true if mpq_record_failure stores failure descriptions. If it does not, the caller can
  * avoid the cost of formatting one. */
 bool mpq_records_failures(struct mpq_consumer *consumer);
 /* Records a UTF-8 description of why processing failed, which is included if the item becomes a
@@ -592,9 +597,10 @@ MPQ_CHECKED mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t s
 /* Moves one or more reserved dead letters to `to`, where they become ordinary items again. Waits
  * for space until the deadline.
  *
- * The first *moved items (at least one) are durably copied as one batch and then acked. Call
- * again for the rest. After an error all items stay in flight, except that MPQ_CORRUPT means the
- * first was counted as lost. If the flush fails, the copies may nevertheless be in `to`. */
+ * A call does not always move all items. It durably copies one or more from the start of `seqs` as
+ * one batch, acks them, and sets *moved to their number. Call again for the rest. After
+ * MPQ_CORRUPT, the first item has been counted as lost. After any other error, all items stay in
+ * flight. If the flush fails, the copies may nevertheless be in `to`. */
 MPQ_CHECKED mpq_status mpq_redrive(struct mpq_consumer *consumer, const uint64_t *seqs,
                                    const uint64_t *tokens, uint32_t count, struct mpq_queue *to,
                                    const struct mpq_call *call, uint32_t *moved,
@@ -648,8 +654,8 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t flushes, flush_ns, flush_histogram[MPQ_HISTOGRAM];
     uint64_t full, waits, lock_waits, lock_wait_max_ns, takeovers;
     uint64_t cursor_writes, loss_events, corrupt_saved, corrupt_skipped;
-    /* The entries in the member table, and those whose handle is still open. Handles that do not
-     * fit in the table are not counted. */
+    /* The number of entries in the member table, and how many of them belong to handles that are
+     * still open. Handles that do not fit in the table are not counted. */
     uint64_t members, members_alive;
     uint64_t consumer_pid; /* 0 if there is no consumer or it is not in the member table */
     uint64_t blocked_on_claim_pid; /* the process whose unpublished frame the consumer waits for */
@@ -659,8 +665,9 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
 };
 /* A forked child joins the queue during its first call, and may block while another process is
- * opening the queue. A function that takes no struct mpq_call cannot be interrupted during that
- * wait, so call mpq_ensure_joined first. */
+ * opening the queue. That wait cannot be interrupted in a function that takes no struct mpq_call.
+ * Calling mpq_ensure_joined before such a function performs the join there instead, where `call`
+ * can interrupt the wait. */
 bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);
@@ -682,9 +689,9 @@ struct mpq_member_info {
     uint32_t role, alive, weak;
     char command[16];
 };
-/* Fills up to `max` entries and returns the total number of members, which may be larger. Members
- * that died without closing are included. Closed handles, and handles that do not fit in the member
- * table, are not. */
+/* Fills up to `max` entries and returns the total number of members, which may be larger. The list
+ * includes members that died without closing. It omits closed handles and handles that do not fit
+ * in the member table. */
 uint32_t mpq_members(struct mpq_queue *queue, struct mpq_member_info *infos, uint32_t max);
 
 /* Events that the binding should log as warnings. */

@@ -9,13 +9,15 @@
  * durable watermark to that tail. It then raises flush_done, advances the watermark to that tail or
  * to the first unpublished claim before it, and wakes waiters.
  *
- * A ticket is the number of the next flush, read after a put has published its frames. Any flush
- * with at least that number covers the put. The leader is the member that flushes on behalf of
- * all waiters. Having a leader only avoids redundant work, since concurrent flushes are safe.
+ * After a put has published its frames, it reads the number that the next flush will take. That
+ * number is the put's ticket, and any flush with at least that number covers the put. The leader is
+ * the member that flushes on behalf of all waiters. Having a leader only avoids redundant work,
+ * since concurrent flushes are safe.
  *
  * I1. A flush takes its number before the snapshot, and the snapshot before msync.
- * I2. flush_mutex is held from the poison check until a failure is recorded, because the kernel
- *     reports a write error only once per open file description.
+ * I2. A flush holds flush_mutex from checking that the queue is not poisoned until it has recorded
+ *     any failure. The kernel reports a write error only once per open file description, so a
+ *     concurrent flush through the same handle could miss the error and report success.
  * I3. The first flush through a mapping also rewrites the unflushed pages that were modified before
  *     the mapping was created, because a new mapping is not notified of earlier write errors.
  *
@@ -105,8 +107,9 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
 }
 
 /* Scans one segment from *position toward the tail, counts the unpublished frames, and advances
- * *position past the scanned range. Claims of dead producers become gaps until the scan meets a
- * live producer's claim. That claim sets snap->complete and clears *contiguous. */
+ * *position past the scanned range. At the first claim of a live producer, it stores that claim's
+ * position in snap->complete and clears *contiguous. Before that point, it turns the claims of dead
+ * producers into gaps. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -433,8 +436,8 @@ static bool is_contended(struct mpq_queue *queue)
     return contention != 0;
 }
 
-/* Delays a flush briefly, so that the producers woken by the previous flush can put their next
- * items in time for it. Otherwise each flush would cover only half of the producers. The delay is a
+/* Delays a flush briefly, so that it also covers the next items of the producers that the previous
+ * flush has just woken. Otherwise each flush would cover only half of the producers. The delay is a
  * sleep rather than a yield, because yielding could stall all producers for the full time slice of
  * an unrelated process. */
 static void commit_delay(struct mpq_queue *queue)

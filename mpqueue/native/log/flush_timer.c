@@ -5,10 +5,10 @@
  *
  * I1. A put returns without a flush only while a timer thread is responsible for its items.
  * I2. The timer's state is in a page that fork zeroes, so a forked child starts without a timer.
- * I3. A timer flushes before SIGTERM kills its process. If the process dies suddenly in any other
- *     way, its items are flushed by the consumer's cursor writer thread. If there is no consumer,
- *     they are flushed by the next process that puts, opens or closes the queue, or exits with the
- *     queue open. */
+ * I3. SIGTERM is postponed briefly, so that the timer can flush before the process dies. If the
+ *     process dies suddenly in any other way, its items are flushed by the consumer's cursor writer
+ *     thread. If there is no consumer, they are flushed by the next process that puts, opens or
+ *     closes the queue, or exits with the queue open. */
 #include "log/flush_timer.h"
 
 #include <limits.h>
@@ -21,7 +21,7 @@
 #include "log/flush.h"
 #include "log/sigterm.h"
 
-/* How long the consumer leaves an overdue flush to the timer thread of a live producer. */
+/* Added to the consumer's sleep, so that a producer's timer thread normally flushes first. */
 #define GRACE_NS (10 * MPQ_MS)
 
 /* The values of timer->disabled. */
@@ -136,9 +136,9 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* If the interval has already passed, the next put flushes its own items, so no flush can
-     * become overdue for at least another interval. The consumer's wait is limited to about
-     * MPQ_WAIT_INTERVAL_NS, because another process can change the options. */
+    /* If the interval has already passed, the consumer can wait for another whole interval, because
+     * the next put will flush its own items and thereby start a new interval. The consumer's wait
+     * is limited to about MPQ_WAIT_INTERVAL_NS, because another process can change the options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

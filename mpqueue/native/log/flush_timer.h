@@ -4,9 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Tries to leave the flush of a put to the timer thread. Returns false if the put must wait for a
- * flush instead. `items` is the queue's lifetime count of items, including that put. The caller
- * holds queue->mutex. */
+/* Returns true if a put can return without a flush, and in that case arranges for the timer thread
+ * to flush its items later. Returns false if the put must wait for a flush. `items` is the queue's
+ * lifetime count of items, including that put. The caller holds queue->mutex. */
 bool mpq_interval_defer(struct mpq_queue *queue, uint64_t items);
 
 /* Returns true if the policy is interval, the queue is not poisoned, and any process has put items

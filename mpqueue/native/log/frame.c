@@ -1,8 +1,8 @@
 /* frame.c - Read and verify frames, and find the next valid frame after corruption.
  *
- * A corrupt item is never delivered, and one flipped bit destroys at most one item, or one batch
- * that was put just before a power cut (see watermark.c). This file detects the corruption, and
- * ack/corruption.c reports the loss.
+ * A corrupt item is never delivered. One flipped bit destroys at most one item, except that it can
+ * destroy a whole batch that was put just before a power cut (see watermark.c). This file detects
+ * the corruption, and ack/corruption.c reports the loss.
  *
  * I1. A frame is an item only if it is not a gap and both checksums match for this queue,
  *     generation and offset. The state word alone is not sufficient after a crash, because the

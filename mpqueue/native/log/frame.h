@@ -85,8 +85,9 @@ enum mpq_frame_result mpq_frame_read(const struct mpq_queue *queue,
 bool mpq_body_is_valid(const struct mpq_queue *queue, const struct mpq_segment *segment,
                        uint64_t offset, const struct mpq_frame *header);
 
-/* Searches from `offset` to `limit` for a frame with seq >= min_seq that is an intact item, a
- * gap or, if `live` is set, a claim. Returns its offset, or 0 if there is none. */
+/* Searches from `offset` to `limit` for the first frame that has seq >= min_seq and is an intact
+ * item or a gap. If `live` is set, an unpublished claim also matches. Returns the frame's offset,
+ * or 0 if there is none. */
 uint64_t mpq_frame_search(const struct mpq_queue *queue, const struct mpq_segment *segment,
                           uint64_t offset, uint64_t limit, uint64_t min_seq, bool live,
                           struct mpq_frame_info *info);
@@ -98,7 +99,7 @@ struct mpq_frame_iter {
     uint64_t offset; /* where `frame` is stored */
     struct mpq_frame_info frame;
     uint64_t prefetched; /* offset up to which pages were requested from the disk */
-    uint64_t corrupt_from, corrupt_to; /* offsets that enclose all bytes skipped as corrupt, or 0 */
+    uint64_t corrupt_from, corrupt_to; /* a range that includes all skipped corrupt bytes, or 0 */
 };
 
 /* Returns an iterator over the frames below `position`, which must not precede the segment. */
@@ -119,9 +120,9 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
                                struct mpq_frame_info *info);
 
 /* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
- * and stores its sequence number in *seq, or returns 0 if there are none. A caller that skips
- * corrupt data before the padding must count only the items below *seq as lost. The items that the
- * padding replaced were already resolved when it was written. */
+ * and stores its sequence number in *seq, or returns 0 if there are none. Recovery writes such
+ * padding over frames whose items it has already accounted for. A caller that skips corrupt data
+ * before the padding must therefore count only the items below *seq as lost. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 

@@ -32,8 +32,8 @@
 
 #define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
-/* The total size of the segments that a handle keeps in its resident set. It is enough for the four
- * segments of the default size that a queue without a backlog reuses in turn. */
+/* The limit on the total size of the segments that a handle keeps in its resident set. A queue
+ * without a backlog cycles through four segment files, and at the default size all four fit. */
 #define RESIDENT_BYTES (64u << 20)
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX])
@@ -357,8 +357,8 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
             return status;
     }
     /* Once the kernel has written a page to disk, the next store to it faults again, so the page
-     * must be prefaulted again. Assume that the pages of a reused mapping were written if its
-     * previous generation was flushed or was part of a long backlog. */
+     * must be prefaulted again. Assume that the kernel has written the pages of a reused mapping to
+     * disk if the file's previous generation was flushed or was part of a long backlog. */
     if (mapping_reused &&
         (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
          generation - segment->generation > BACKLOG_SEGMENTS))
@@ -376,8 +376,8 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     return MPQ_OK;
 }
 
-/* Returns false if the segment certainly has no items, because the tail has not reached the segment
- * or has skipped it as corrupt. */
+/* Returns true if the tail has reached the segment and did not skip it as corrupt. Any other
+ * segment has no items. */
 static bool may_contain_items(struct mpq_queue *queue, uint64_t generation)
 {
     return generation <= MPQ_POSITION_GEN(mpq_tail_position(queue->control)) &&
@@ -464,9 +464,9 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Returns true if segment `generation` may receive copies of items. Copies may exceed the
- * producers' limit by two spare segments. Compacting a half-empty segment needs only one, but a
- * crash can leave that one partly unused, so there is a second. */
+/* Returns true if segment `generation` may receive copies of items. Copies may use two spare
+ * segments beyond the producers' limit. Compacting a half-empty segment needs only one spare. The
+ * second lets compaction continue after a crash has wasted part of the first. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
@@ -580,8 +580,8 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
 }
 
 /* Writes the header and links the file to its final name. Sets *installed_bytes to the size of the
- * file with that name, or to 0 if the generation was used and reclaimed in the meantime. No file is
- * left behind for a reclaimed generation. This function checks oldest_generation after linking, and
+ * file with that name, or to 0 if the generation was used and reclaimed in the meantime. In the
+ * second case, no file is left behind: this function checks oldest_generation after linking, and
  * reclamation looks for the file after advancing oldest_generation, so at least one of the two
  * removes the file. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
@@ -633,8 +633,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
 }
 
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
- * sequence numbers of its items. Call this only after the segment file exists, so that recovery can
- * conclude that a missing file was deleted. */
+ * sequence numbers of its items. Call this only after the segment file exists. If recovery later
+ * finds the raised marks but not the file, it can then conclude that the file was deleted. */
 static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
                                          const struct mpq_call *call, struct mpq_error *error)
 {

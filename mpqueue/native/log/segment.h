@@ -10,7 +10,8 @@
  * reused. */
 #define MPQ_RING_CORRUPT 1ULL
 
-#define MPQ_KEPT_RANGE 64u /* Producers look for kept files this far below oldest_generation. */
+/* Producers look for reusable files among this many generations below oldest_generation. */
+#define MPQ_KEPT_RANGE 64u
 
 void mpq_segment_name(uint64_t generation, char name[MPQ_NAME_MAX]);
 bool mpq_segment_parse_name(const char *name, uint64_t *generation);
@@ -76,22 +77,23 @@ mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generatio
  * that stays on disk for its held items while later segments are reclaimed. */
 uint64_t mpq_detached_bytes(const struct mpq_queue *queue, uint64_t trimmed_bytes);
 
-/* Sets control->held_segments from the sum of mpq_detached_bytes() over the detached segments. */
+/* Converts `bytes` to a number of segments and stores it in control->held_segments. `bytes` is the
+ * sum of mpq_detached_bytes() over the detached segments. */
 void mpq_detached_publish(struct mpq_queue *queue, uint64_t bytes);
 
 /* Returns the number of segments that count toward max_segments if `generation` is the newest. */
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation);
 
-/* Builds the MPQ_FULL error for a put that needs segment `generation`, with a size of `bytes`, when
- * max_segments has been reached. */
+/* Returns MPQ_FULL because max_segments has been reached. `generation` and `bytes` are the number
+ * and size of the segment that the put needs. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
                               struct mpq_error *error);
 
 /* Returns true if max_segments allows producers to use segment `generation`. */
 bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation);
 
-/* Returns true if the segment is reserved for the copies that move existing items to the tail.
- * Producers can use it once enough older segments have been reclaimed. */
+/* Returns true if the segment is a spare, which only the consumer may fill, when it moves existing
+ * items to the tail. Producers can use it once enough older segments have been reclaimed. */
 static inline bool mpq_ring_is_spare(const struct mpq_queue *queue, uint64_t generation)
 {
     return MPQ_UNLIKELY(mpq_load(queue->control->spare_generation) >= generation) &&
@@ -112,7 +114,7 @@ static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t genera
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
 }
 
-/* Returns true if the segment was freed and its file is kept for reuse. */
+/* Returns true if the segment was reclaimed and its file is kept for reuse. */
 static inline bool mpq_ring_is_kept(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);

@@ -1,9 +1,10 @@
-/* segment_delete.c - Delete the files of freed segments.
+/* segment_delete.c - Delete the files of reclaimed segments.
  *
- * I1. The disk blocks of a deleted file are released early only if no zero-copy view, backup or
- *     hard link still needs its contents.
- * I2. A file that is kept for reuse belongs to the member that changes its ring entry from KEPT to
- *     EMPTY, so it is never both deleted and reused. */
+ * I1. The disk blocks of a deleted file are freed without waiting for its last mapping to be
+ *     removed, but only if no zero-copy view, backup or hard link still needs its contents.
+ * I2. To delete or reuse a file that is kept for reuse, a member must first change its ring entry
+ *     from KEPT to EMPTY. Only one member can succeed, so the file is never both deleted and
+ *     reused. */
 #include "log/segment_delete.h"
 
 #include <errno.h>

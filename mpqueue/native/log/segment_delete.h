@@ -1,4 +1,4 @@
-/* segment_delete.h - Delete the files of freed segments. */
+/* segment_delete.h - Delete the files of reclaimed segments. */
 #ifndef MPQ_LOG_SEGMENT_DELETE_H
 #define MPQ_LOG_SEGMENT_DELETE_H
 

@@ -4,7 +4,8 @@
  * a `with` block. No exit handler runs then, so without a consumer, the items that the process put
  * could remain unflushed.
  *
- * I1. The handler replaces only the default action, and the process still dies from SIGTERM.
+ * I1. The handler is installed only if SIGTERM has its default action. After waiting for the
+ *     timers, the handler still lets SIGTERM kill the process.
  * I2. The handler waits only a limited time for the timers, because the thread that it interrupted
  *     may hold a lock that the flush needs. */
 #include "log/sigterm.h"

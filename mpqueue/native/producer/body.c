@@ -5,7 +5,8 @@
  * mapping, so flushing and recovery are the same for both.
  *
  * The kernel caches a large write in large folios, which are groups of pages that are written to
- * disk together. If the file were reused for small items, every flush would write a whole folio.
+ * disk together. Such a file should not be reused for small items, because every flush would then
+ * write a whole folio.
  *
  * I1. pwrite() is used only on the file that is mapped, and never extends that file. In any other
  *     case, and after an error, the body is written through the mapping.

@@ -13,8 +13,8 @@
  * I2. Within an epoch, sequence numbers are consecutive and never reused.
  * I3. Only the claiming producer changes a frame from CLAIMED to READY. Other members change it
  *     to GAP only after that producer has died.
- * I4. capacity and max_bytes are exact for puts, because they are checked under the lock that
- *     advances the tail.
+ * I4. Concurrent puts cannot exceed capacity or max_bytes, because a put checks these limits and
+ *     advances the tail under one acquisition of the header lock.
  *
  * Model: tests/models/spin/claim.pml. */
 #include "producer/claim.h"
@@ -220,10 +220,10 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
 }
 
 /* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. The
- * size is normally segment_size, or more if the frames need it. If no segment is in use and the
- * frames fit, the new one is small, so that a queue with few items takes little disk space. A small
- * segment counts as a whole one toward max_segments, so it is used only if max_segments is at least
- * SMALL_SEGMENT_MIN_RING. */
+ * size is normally segment_size, or more if the frames need it. If no segment is in use, the size
+ * is instead at most MPQ_SMALL_SEGMENT_BYTES, provided that the frames fit, so that a queue with
+ * few items takes little disk space. A small segment counts as a whole one toward max_segments, so
+ * it is used only if max_segments is at least SMALL_SEGMENT_MIN_RING. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -237,9 +237,9 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
 }
 
 /* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,
- * terminated by 0. Returns MPQ_AGAIN if claim->need_generation must first be prepared
- * (MPQ_NEED_SEGMENT) or mapped (MPQ_NEED_NOTHING), or if the next ROLL_MAX segments are all too
- * small (MPQ_NEED_LOCK). */
+ * terminated by 0. After MPQ_AGAIN, claim->need gives the reason. MPQ_NEED_SEGMENT means that
+ * segment claim->need_generation must be prepared, and MPQ_NEED_NOTHING that it only has to be
+ * mapped. MPQ_NEED_LOCK means that the next ROLL_MAX segments are all too small. */
 static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
                                            const struct mpq_tail_snapshot *tail, uint64_t bytes,
                                            struct mpq_claim *claim,
@@ -411,11 +411,10 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
     atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* Implements mpq_claim. The `stuck` case arises when an item is larger than segment_size, and
- * preallocated segments that are too small for it have used up max_segments. The tail is then moved
- * through those empty segments so that they can be reclaimed. Otherwise the put would have to wait
- * until smaller items had filled them. MPQ_CLAIM_ROLL also uses the `stuck` case to move the
- * tail. */
+/* Implements mpq_claim. The variable `stuck` means that the tail must move although no frames are
+ * claimed. This happens for MPQ_CLAIM_ROLL, and when empty preallocated segments have used up
+ * max_segments but are all too small for the item. Moving the tail through those segments lets them
+ * be reclaimed. Otherwise the put would have to wait until smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,

@@ -3,18 +3,20 @@
  * In this file, "the window" means these keys. "The window start" is unrelated: it is the first
  * sequence number in the consumer's ack window.
  *
- * The control file stores key hashes in a ring, numbered in sequence order. Each hash bucket
- * chains its keys from newest to oldest. A lookup stops at the first key outside the window, so
- * keys never need to be removed. The lookup, the claim and the insertion happen under one
- * acquisition of the header lock, so only one of two concurrent puts of a key adds an item.
+ * The control file stores the hashes of the keys in a circular array. Keys are numbered in the
+ * order of their items' sequence numbers. Each hash bucket chains its keys from newest to oldest. A
+ * lookup stops at the first key outside the window, so keys never need to be removed. The lookup,
+ * the claim and the insertion happen under one acquisition of the header lock, so only one of two
+ * concurrent puts of a key adds an item.
  *
  * I1. A key is inserted after its frame is claimed and before that frame is published. If the
  *     producer dies in between, the claim becomes a gap.
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
  *     a key above `count`, and a key can be missing from its bucket only if its producer died
  *     during the insertion.
- * I3. A key is ignored if its claim is a gap. Frames below the window start may be gone, so the
- *     consumer invalidates a gap's key before it resolves the gap.
+ * I3. A key is ignored if its claim is a gap. A lookup cannot check that for a frame below the
+ *     window start, which may have been reclaimed. The consumer therefore invalidates a gap's key
+ *     before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last. */
 #include "producer/dedup.h"
@@ -356,8 +358,8 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
 
 /* No lock is needed. If a producer reuses the key's slot concurrently, `position` changes and the
  * compare-and-swap fails harmlessly. A key that recovery marked MPQ_DEDUP_DURABLE is not
- * invalidated, because a power cut can turn the original frame of a moved item into a gap while
- * the item's copy survives. */
+ * invalidated, because its item may still exist: if the item was moved to the tail, a power cut can
+ * turn the original frame into a gap while the copy survives. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, first_key_from(queue, seq));

@@ -161,8 +161,9 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;
-    /* Some keys may have expired before they were saved, because key_window newer keys were added.
-     * Write zeros to their slots, to erase the older records that the file still has there. */
+    /* A key expires once key_window newer keys have been added, which can happen before it is
+     * saved. Write zeros to the slots of such keys, to erase the older records that the file still
+     * has there. */
     const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

@@ -33,8 +33,8 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
 #define MPQ_DEDUP_SAFETY_COPY MPQ_CONTROL_MEMBERS
 
 /* Replaces the contents of the file with the keys numbered [1, end), without allocating disk space.
- * The keys are first made durable in the safety copy, because a crash during the overwrite can lose
- * some of the keys in the file. */
+ * The keys are first made durable in the safety copy in `copy_fd` (see MPQ_DEDUP_SAFETY_COPY),
+ * because a crash during the overwrite can lose some of the keys in the file. */
 mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,
                                     struct mpq_error *error);
 

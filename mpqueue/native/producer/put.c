@@ -228,12 +228,15 @@ static bool is_empty(const struct mpq_queue *queue)
 
 /* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
  *
- * If the disk has no room, other sizes are tried, because the tail's segment can be reclaimed only
- * after the tail has left it. A full-size segment may still succeed by reusing a kept file.
+ * If the disk has no room, other sizes are tried. Any new segment helps, because the tail's current
+ * segment can be reclaimed only after the tail has left it. The first fallback is segment_size,
+ * which needs no new space if a file was kept for reuse. Smaller sizes follow, and must match those
+ * in _model/sizing.py.
+ *
  * SMALLEST_SEGMENT_BYTES can take the disk's last free blocks, so it is tried in only two cases:
  * for copied or moved items, which can free more space than they take, and for an empty queue, in
- * which no ack can free space. _model/sizing.py has the same sizes. Finally, the kept files are
- * deleted, because an item that is larger than a segment cannot reuse them. */
+ * which no ack can free space. If every size fails, the files that are kept for reuse are deleted.
+ * This frees space for an item that is too large to reuse one of them. */
 static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,
@@ -347,7 +350,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     /* The consumer wakes only one producer when it frees space, so each producer wakes the next. */
     if (waited_for_space && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
-        /* Keep space_waiting set, because it also records that a put was refused. */
+        /* Set space_waiting again, so that mpq_producer_blocked() reports the refused put. */
         if (status == MPQ_FULL)
             (void)mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
     }

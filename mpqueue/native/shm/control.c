@@ -198,8 +198,8 @@ mpq_status mpq_control_erase(struct mpq_queue *queue, int *fd, struct mpq_error 
 }
 
 /* Writes a control block that was built in memory to `fd`, then frees the block and maps the file
- * instead. The file has no header yet. The header is written last, so that a killed process cannot
- * leave a valid header in front of incomplete contents. */
+ * instead. The caller has ensured that the file has no valid header. The header is written last, so
+ * that a killed process cannot leave a valid header in front of incomplete contents. */
 static mpq_status write_buffer(struct mpq_queue *queue, int fd, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
@@ -274,8 +274,8 @@ void mpq_control_unmap(struct mpq_queue *queue)
 _Static_assert(offsetof(struct mpq_consumer_record, check) == 8 * (CONSUMER_WORDS - 1),
                "check follows the record's words");
 
-/* Unrolls the loops over a record's words. They run on every claim and ack, where the loop overhead
- * would cost as much as the loop body. */
+/* Unrolls the loops over a record's words. They run on every claim and ack, and without unrolling,
+ * the loop overhead would cost as much as the loop body. */
 #define UNROLLED _Pragma("GCC unroll 16")
 
 /* Returns a weighted sum of the words. Every weight is odd, so any single-bit error changes the
@@ -383,8 +383,9 @@ mpq_status mpq_fail_rebuilt(const struct mpq_queue *queue, struct mpq_error *err
 
 mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error)
 {
-    /* A forked child holds no lock until it joins, so a rebuild on a full disk may have overwritten
-     * the file that it has mapped. The child must not write to that file. */
+    /* A forked child holds no lock until it joins. In the meantime, another process may have
+     * rebuilt the control file, which on a full disk overwrites the file that the child has mapped.
+     * The child must not write to that file. */
     if (queue->incarnation != 0 && mpq_forked(queue))
         return mpq_fail_rebuilt(queue, error);
     /* Make all puts fail until every process has closed the queue and the next open has rebuilt the

@@ -30,7 +30,8 @@ static inline struct mpq_window_word *mpq_window_word_at(const struct mpq_queue 
 
 uint64_t mpq_control_bytes(const struct mpq_options *options);
 
-/* Gives the handle a new, empty control block, either in the file control-new or in memory. After a
+/* Gives the handle a new, empty control block, which is the contents of a future control file. The
+ * block is stored in the file control-new or, with `in_memory`, in allocated memory. After a
  * failure, the caller must remove control-new. */
 mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                               const char *boot_id, bool in_memory, struct mpq_error *error);
@@ -71,9 +72,9 @@ mpq_status mpq_fail_overwritten(struct mpq_queue *queue, struct mpq_error *error
 /* Commits a new tail. The caller holds the header lock or has exclusive access to the queue. */
 void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now);
 
-/* Returns one more than the last sequence number that was issued before `next_seq`. The result is
- * normally `next_seq` itself. It is lower at the start of an epoch, because recovery skips a range
- * of numbers. */
+/* Finds the last sequence number that was issued before `next_seq`, and returns that number plus 1.
+ * The result is normally `next_seq` itself. It is lower at the start of an epoch, because recovery
+ * skips a range of numbers. */
 static inline uint64_t mpq_issued_seq_end(const struct mpq_control *control, uint64_t next_seq)
 {
     return next_seq == mpq_load(control->epoch_first_seq) ? mpq_load(control->epoch_previous_seq)

@@ -1,8 +1,9 @@
 /* file_lock.c - Byte-range locks on meta, which the kernel releases when the process dies.
  *
- * A lock belongs to an open file description. Normally only a mapping keeps that description
- * alive, so a stray close() cannot release the lock and a forked child does not inherit it.
- * Where that does not work, a descriptor stays open instead. This is called a weak lock.
+ * A lock belongs to an open file description. Normally the file is mapped and its descriptor is
+ * closed, so that only the mapping keeps that description alive. A stray close() then cannot
+ * release the lock, and a forked child does not inherit it. On filesystems where a mapping does not
+ * keep the lock alive, a descriptor stays open instead. Such a lock is called a weak lock.
  *
  * I1. A lock is reported as acquired only after a test through a second open file description has
  *     confirmed that the lock is held. */

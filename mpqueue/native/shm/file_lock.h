@@ -5,7 +5,7 @@
 #include "include/mpq.h"
 #include "base/descriptor.h"
 
-/* The file locks that are preconditions of other functions. See MPQ_ASSERT_FILE_LOCKED. */
+/* The file locks that some functions require their caller to hold. See MPQ_ASSERT_FILE_LOCKED. */
 enum mpq_file_lock_kind {
     MPQ_LOCKED_OPEN = 1,
     MPQ_LOCKED_META = 2,
@@ -14,7 +14,7 @@ enum mpq_file_lock_kind {
 
 struct mpq_file_lock { /* The lock is held for as long as `map` or `file` exists. */
     void *map;
-    struct mpq_descriptor file; /* used only on filesystems where `map` cannot hold the lock */
+    struct mpq_descriptor file; /* open only if a mapping cannot keep the lock alive */
     uint32_t kind; /* an mpq_file_lock_kind while such a lock is held, and otherwise 0 */
 };
 

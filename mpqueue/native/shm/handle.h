@@ -46,8 +46,8 @@ struct mpq_fork_page {
     struct mpq_flush_timer timer;
 };
 
-/* Callbacks through which the lower layers call the higher layers, which they may not call
- * directly. queue/open.c implements them. */
+/* Lower layers must not call higher layers directly, so they use these callbacks. queue/open.c
+ * implements them. */
 struct mpq_callbacks {
     /* Makes the acks of this handle's consumer durable, if the handle has a consumer. */
     mpq_status (*sync_acks)(struct mpq_queue *queue, struct mpq_error *error);
@@ -56,7 +56,7 @@ struct mpq_callbacks {
                              struct mpq_queue **child, struct mpq_error *error);
     /* Closes and frees a queue that open_child returned. */
     void (*close_child)(struct mpq_queue *child);
-    /* Finishes a change of the settings whose process died. */
+    /* If a process died while changing the options or the seal, finishes that change. */
     void (*finish_settings)(struct mpq_queue *queue);
 };
 
@@ -88,7 +88,7 @@ struct mpq_queue {
     _Atomic uint64_t *attempts;
     struct mpq_dedup_ring *dedup; /* NULL without key_window */
     uint32_t window_words;
-    uint64_t window_mask; /* window_items - 1 where that is a power of two, else 0 */
+    uint64_t window_mask; /* window_items - 1 if window_items is a power of two, else 0 */
     uint64_t segment_size;
     /* The options at the time of opening. For options that can change, the control file has the
      * current values. */

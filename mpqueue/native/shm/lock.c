@@ -3,14 +3,15 @@
  * Killing a process, even with SIGKILL, never loses an accepted item or deadlocks the others. This
  * file prevents the deadlock: a waiter takes over the lock from a holder that has died.
  *
- * The owner word (incarnation << 1 | waiters bit) provides mutual exclusion. It changes only by
- * compare-and-swap. The named semaphore only lets waiters sleep, so a lost or extra post can
- * delay a waiter but cannot break exclusion. Work under the lock is committed by a single store,
- * so there is nothing to repair when the lock is taken over from a dead process.
+ * The owner word (incarnation << 1 | waiters bit) provides mutual exclusion, and changes only by
+ * compare-and-swap. The waiters bit tells the holder to wake a waiter when it releases the lock.
+ * The named semaphore only lets waiters sleep, so a lost or extra post can delay a waiter but
+ * cannot break exclusion. Work under the lock is committed by a single store, so there is nothing
+ * to repair when the lock is taken over from a dead process.
  *
  * I1. At most one live member holds the lock.
- * I2. A thread that has slept acquires the lock with the waiters bit set. Otherwise the
- *     remaining waiters would not be woken.
+ * I2. A thread that has slept sets the waiters bit when it acquires the lock. Otherwise its release
+ *     would not wake the remaining waiters.
  * I3. The lock is taken over only after the kernel has released the owner's file lock. A timeout
  *     is never evidence that the owner died.
  *
@@ -96,7 +97,7 @@ void mpq_lock_release(struct mpq_queue *queue)
     if (mpq_guard_top != NULL)
         mpq_guard_top->locked = NULL;
     /* SYNC owner: this release pairs with the acquire in swap_owner. Compare-and-swap is used
-     * because a plain store would also unlock a lock that another member had taken over. */
+     * because a plain store would release the lock even if another member had taken it over. */
     if (atomic_compare_exchange_strong(&control->owner, &mine, 0))
         return;
     mine = queue->incarnation << 1 | 1;

@@ -4,10 +4,11 @@
 
 #include "include/mpq.h"
 
-#define MPQ_LOCK_WARN_NS 10000000000ULL /* a longer wait for the header lock causes a warning */
+/* A wait for the header lock that lasts longer than this causes a warning. */
+#define MPQ_LOCK_WARN_NS 10000000000ULL
 
 struct mpq_lock_wait {
-    bool contended; /* the caller has waited, so it must set the waiters bit when it locks */
+    bool contended; /* the caller has waited, so locking must set the owner word's waiters bit */
     uint64_t last_owner;
     uint64_t interval_ns;
     uint64_t since_ns;

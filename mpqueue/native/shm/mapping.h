@@ -19,7 +19,8 @@ struct mpq_segment {
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
     bool is_new_file; /* The end of the file had never been written when the file was mapped. */
-    uint64_t inherited_end; /* No frame after this offset existed when the file was opened. */
+    /* An upper bound on the end of the frames that existed when this handle opened the file. */
+    uint64_t inherited_end;
     uint64_t prefetched; /* offset up to which the scan has requested pages */
     uint64_t read_ahead; /* offset at which the scan requests more pages */
     /* The value of queue->map_clock when this mapping was last looked up, or 0 if its pages have

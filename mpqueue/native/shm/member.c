@@ -4,11 +4,13 @@
  * exclusive file lock on byte MPQ_BYTE_MEMBERS + incarnation of meta (see file_lock.c).
  *
  * I1. Incarnations are never reused.
- * I2. Once its file lock is released, a member can no longer write to shared memory. A weak lock is
- *     the exception, so its holder is also looked up in /proc (see weak_but_alive()).
- * I3. Other members only test the lock. A process that needs exclusive access locks the bytes of
- *     all members at once, which succeeds only if no member holds its lock.
- * I4. If the test fails with an error, the member is assumed to be alive.
+ * I2. Once its file lock is released, a member can no longer write to shared memory. The exception
+ *     is a weak lock, which a stray close() can release. Its holder therefore counts as dead only
+ *     after a check in /proc (see weak_but_alive()).
+ * I3. A member never acquires another member's lock, but only tests whether it is held. A process
+ *     that needs exclusive access locks the bytes of all members at once, which succeeds only if no
+ *     member holds its lock.
+ * I4. If testing a member's lock fails with an error, the member is assumed to be alive.
  * I5. A member adds to its enqueued_bytes counter only after it has published the frames. */
 #include "shm/member.h"
 
@@ -255,8 +257,8 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
 }
 
 /* thread_calls counts this thread's calls in progress on each queue. Only the forking thread
- * survives a fork, so a forked child sets active_calls to that thread's count from this table. A
- * thread has several calls in progress when a signal handler uses a queue. */
+ * survives a fork, so a forked child sets active_calls to that thread's count from this table. The
+ * count can exceed 1, because a signal handler can call the queue during another call. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

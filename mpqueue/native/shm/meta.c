@@ -19,7 +19,7 @@
 #include "shm/handle.h"
 #include "shm/wait.h"
 
-/* Recovery upgrades a queue of an older version (see recovery/rebuild.c). */
+/* Older format versions are accepted, because recovery upgrades them (see recovery/rebuild.c). */
 static bool is_readable(const struct mpq_meta_slot *slot)
 {
     return slot->version >= 1 && slot->version <= MPQ_FORMAT_VERSION;

@@ -55,9 +55,9 @@ mpq_status mpq_fail_flush(struct mpq_queue *queue, const char *what, int failed_
 mpq_status mpq_fail_acks_unsynced(struct mpq_queue *queue, int failed_errno,
                                   struct mpq_error *error);
 
-/* Durably raises meta's upper bounds on sequence numbers (seq_high_water) and segment generations
- * (generation_high_water) to at least the given values. Callers raise them in large steps, so that
- * the meta file is rarely written. */
+/* Durably raises the meta file's upper bounds on sequence numbers (seq_high_water) and segment
+ * generations (generation_high_water) to at least the given values. Callers raise them in large
+ * steps, so that the meta file is rarely written. */
 mpq_status mpq_raise_high_water_marks(struct mpq_queue *queue, uint64_t seq, uint64_t generation,
                                       const struct mpq_call *call, struct mpq_error *error);
 

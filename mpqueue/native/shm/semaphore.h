@@ -4,9 +4,9 @@
 
 #include "include/mpq.h"
 
-/* Closes the handle's semaphore if the other members use a different one. A handle without a
- * semaphore waits on a futex, so in that case this also tells all members to wake the futex when
- * they release the header lock. */
+/* Closes the handle's semaphore if the other members use a different one. If the handle then has no
+ * semaphore, it must wait on a futex, so this function also tells all members to wake that futex
+ * when they release the header lock. */
 void mpq_semaphore_verify(struct mpq_queue *queue);
 
 #endif

@@ -7,17 +7,18 @@
  * (the replacement mapping) over its truncated part. It then sets `control_truncated` and
  * `fault`, which make later calls fail.
  *
- * Unrelated signals are passed to the previous handler. Other libraries can install handlers at
- * any time, so ours is reinstalled on open and on slow paths. Each installation uses a separate
+ * Unrelated signals are passed to the previous handler. Other libraries can install handlers at any
+ * time, so ours is reinstalled on open and on slow paths. Each installation uses a separate handler
  * function, which forwards signals only to the handler that it replaced. Each earlier handler thus
- * runs exactly once, even if one of them restores its predecessor and raises the signal again, as
- * Python's faulthandler module does.
+ * runs exactly once. This holds even if one of them restores its predecessor and raises the signal
+ * again, as Python's faulthandler module does.
  *
  * I1. The handler takes no locks and does not call malloc. It dereferences a handle only if the
  *     fault is in that handle's control mapping, which shows that the handle is in use.
  * I2. Only the faulting page and later pages are replaced. If the first page survives, it stays
  *     shared, so the header lock can still be released.
- * I3. A replacement mapping is private. Every other process handles its own fault. */
+ * I3. A replacement mapping is private to its process. Other processes replace their own mappings
+ *     when they access the truncated file. */
 #include "shm/sigbus.h"
 
 #include <errno.h>
@@ -134,11 +135,11 @@ static void take_default_action(int signal_number, bool fault)
 }
 
 /* State for detecting signal handlers that call each other in a cycle, before the stack overflows.
- * Each of our handlers forwards a signal at most once, so a nesting depth above ENTRIES indicates a
- * cycle. A handler that exits by longjmp leaves stale values here, so `depth` is incremented only
- * if the current stack frame is deeper than `frame`. */
+ * Without a cycle, each of our handlers forwards a signal at most once, so a nesting depth above
+ * ENTRIES indicates a cycle. A handler that exits by longjmp leaves stale values here, so `depth`
+ * is incremented only if the current stack frame is deeper than `frame`. */
 static __thread struct {
-    uintptr_t frame; /* stack frame of the innermost chaining handler, or 0 */
+    uintptr_t frame; /* stack frame of the innermost handler that is forwarding a signal, or 0 */
     unsigned depth;
 } chain __attribute__((tls_model("initial-exec")));
 
@@ -229,9 +230,9 @@ static bool same_action(const struct sigaction *one, const struct sigaction *oth
                                              : one->sa_handler == other->sa_handler;
 }
 
-/* Finds or allocates the entry that chains to `outer`. Returns its index, or ENTRIES if all are in
- * use. This function takes no lock, because a mutex held during a fork would stay locked in the
- * child. */
+/* Finds or allocates the entry that forwards signals to the handler `outer`. Returns its index, or
+ * ENTRIES if all are in use. This function takes no lock, because a mutex held during a fork would
+ * stay locked in the child. */
 static unsigned entry_for(const struct sigaction *outer)
 {
     for (unsigned i = 0; i < ENTRIES; i++)

@@ -7,10 +7,10 @@
 
 #define MPQ_WAIT_INTERVAL_NS (100 * MPQ_MS) /* the usual limit on the duration of one sleep */
 
-/* A blocking call waits at least this long for the header lock, the open lock or another put of the
- * same deduplication key, even if its deadline has passed. The call thus does not fail merely
- * because the other process was preempted. The two locks are normally held for about a microsecond
- * and a millisecond, respectively. */
+/* The minimum timeout of a wait for the header lock, the open lock or another put of the same
+ * deduplication key. It applies even if the call's deadline has passed. The call thus does not fail
+ * merely because the other process was preempted. The two locks are normally held for about a
+ * microsecond and a millisecond, respectively. */
 #define MPQ_GRACE_NS (250 * MPQ_MS)
 
 struct mpq_waiter {
@@ -30,8 +30,9 @@ struct mpq_waiter mpq_wait_arm_shared(_Atomic uint32_t *event, _Atomic uint32_t 
 /* Sleeps until woken, for at most `interval_ns` and not past the call's deadline. Returns MPQ_OK
  * after any sleep, even one that timed out, or MPQ_INTERRUPTED if call->check asks to stop. Returns
  * MPQ_TIMEOUT without sleeping if the deadline has already passed or `interval_ns` is 0. These
- * results leave *error unchanged. If a signal handler forks and the child cannot join the queue,
- * the child gets the status of the failed join, with *error filled in. */
+ * results leave *error unchanged. One other result is possible: if call->check runs a signal
+ * handler that forks, and the child cannot join the queue, the child gets the status of the failed
+ * join, with *error filled in. */
 mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *waiter,
                           const struct mpq_call *call, uint64_t interval_ns,
                           struct mpq_error *error);
@@ -39,8 +40,8 @@ mpq_status mpq_wait_sleep(struct mpq_queue *queue, const struct mpq_waiter *wait
 /* Wakes all waiters. Call this after changing the state that they wait for. */
 void mpq_wake(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
-/* Wakes only the waiter that has slept the longest. That waiter must call this function in turn if
- * the others may be able to proceed too. */
+/* Wakes only the waiter that has slept the longest. That waiter must then call this function itself
+ * to wake the next one, unless it knows that no other waiter can proceed. */
 void mpq_wake_next(struct mpq_queue *queue, _Atomic uint32_t *event, _Atomic uint32_t *flag);
 
 /* Wakes one waiter, like mpq_wake_next, if the latest waiter used mpq_wait_arm_shared. Otherwise
@@ -55,8 +56,9 @@ mpq_status mpq_pause(struct mpq_queue *queue, const struct mpq_call *call, uint6
 void mpq_wake_flush_waiters(struct mpq_queue *queue);
 
 /* Wakes the threads that are waiting for flush `number`, which has completed, or for the next
- * flush. `in_order` means that the previous flush completed before this one. Only one waiter of the
- * next flush is then woken, so that it can run that flush for the others. */
+ * flush. Set `in_order` if flush `number` - 1 was the last one to complete before it. In that case
+ * only one of the threads that wait for the next flush is woken, and it runs that flush for the
+ * others. */
 void mpq_wake_flush_tickets(struct mpq_queue *queue, uint64_t number, bool in_order);
 
 #endif
