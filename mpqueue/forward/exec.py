@@ -2,7 +2,7 @@
 
 The command's exit status determines the outcome:
 
-- 0 confirms the batch.
+- 0 confirms the batch. If the command has left part of its input unread, forwarding stops instead.
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
 - 126 or 127 means that the command cannot be run, and forwarding stops.
 - Any other status, a signal or a timeout causes a retry after a delay.
@@ -15,9 +15,12 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import signal
 import subprocess
+import time
 from collections.abc import Sequence
+from io import FileIO
 
 from mpqueue._model.offset import Offset
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
@@ -28,6 +31,7 @@ from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUn
 _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
+_EXIT_CHECK_MS = 10
 
 
 class Command:
@@ -85,10 +89,32 @@ class Command:
             reaper.close()
 
     def _run(self, data: bytes) -> int:
-        reaper = self._reaper = self._reaper or ProcessReaper()
+        """Run the command with `data` as its input, and return its exit status."""
+        self._reaper = self._reaper or ProcessReaper()
+        # Keep the read end open to see what the command leaves in the pipe. EPIPE would reveal
+        # unread input only if the batch is larger than the pipe's buffer.
+        read_fd, write_fd = os.pipe()
+        with FileIO(read_fd) as source, FileIO(write_fd, "w") as pipe:
+            code, unwritten = self._execute(self._reaper, source, pipe, data)
+            os.set_blocking(read_fd, False)
+            if code == 0 and (unread := unwritten + len(source.read() or b"")):
+                raise SinkRefused(
+                    f"the command exited with status 0 but left {unread} of {len(data)} bytes "
+                    "unread, so the batch stays queued; make the command read all of its input"
+                )
+        return code
+
+    def _execute(
+        self, reaper: ProcessReaper, source: FileIO, pipe: FileIO, data: bytes
+    ) -> tuple[int, int]:
+        """Return the command's exit status and the number of bytes that were never written."""
+        deadline, rest = time.monotonic() + self._timeout_s, memoryview(data)
+        os.set_blocking(pipe.fileno(), False)
+        writable = select.poll()
+        writable.register(pipe, select.POLLOUT)
         process = subprocess.Popen(
             ["/bin/sh", "-c", self._command],
-            stdin=subprocess.PIPE,
+            stdin=source,
             env={**os.environb, RUN_ID_VARIABLE: reaper.run_id},
             process_group=0,
             # The child must keep the pipe of the reaper process open until it calls exec(), which
@@ -97,7 +123,13 @@ class Command:
         )
         try:
             reaper.toggle(process.pid)
-            process.communicate(data, timeout=self._timeout_s)
+            while rest and process.poll() is None:
+                if time.monotonic() >= deadline:
+                    raise subprocess.TimeoutExpired(self.name, self._timeout_s)
+                if writable.poll(_EXIT_CHECK_MS):
+                    rest = rest[pipe.write(rest) or 0 :]
+            pipe.close()
+            process.wait(deadline - time.monotonic())
         except subprocess.TimeoutExpired:
             raise SinkUnavailable("the command took longer than --timeout") from None
         finally:
@@ -105,7 +137,7 @@ class Command:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
             reaper.toggle(process.pid)
-        return process.returncode
+        return process.returncode, len(rest)
 
 
 make = Command

@@ -291,3 +291,15 @@ def test_sink_offset_is_taken_from_the_last_line(
     Forwarder(q, open_sink(f"file:{file}")).run(once=True)
     bodies = [json.loads(line)["body"] for line in file.read_text().splitlines()]
     assert bodies == list("0123" if change == "mark deleted" else "123")
+
+
+@pytest.mark.parametrize("size", [1, 200_000], ids=["fits in the pipe", "larger than the pipe"])
+@pytest.mark.parametrize("command", ["true", "read -r line"])
+def test_a_command_that_leaves_input_unread_confirms_nothing(
+    open_queue: OpenQueue, forward_once: ForwardOnce, command: str, size: int
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", b"2" * size])
+    assert "bytes unread" in forward_once(f"exec:{command}", code=7)
+    assert len(q) == 2
+    assert "2 sent" in forward_once("exec:cat /dev/stdin >/dev/null")
