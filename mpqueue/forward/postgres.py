@@ -233,10 +233,13 @@ class PostgresTables:
         """Update the receipt, and return whether mpq_message is a new table without this row."""
         execute, previous = self._session.execute, self.receipt
         self.receipt = execute("SELECT 'mpq_message'::regclass::oid").fetchone()[0]
-        if previous <= 0 or previous == self.receipt or self._options.allow_weak:
+        if previous <= 0 or previous == self.receipt:
             return False
         query = "SELECT 1 FROM mpq_message WHERE queue = %s AND epoch = %s AND seq = %s"
-        return not execute(query, [self._queue, epoch, seq]).rowcount
+        try:
+            return not execute(query, [self._queue, epoch, seq]).rowcount
+        except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
+            return True
 
     def _must_resend(self) -> bool:
         if self._acked is None:

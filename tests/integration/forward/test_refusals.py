@@ -440,8 +440,9 @@ def test_recreating_the_message_table_causes_a_resend_for_every_queue(
 
 
 @pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
+@pytest.mark.parametrize("flags", [[], ["--allow-weak"]], ids=["default", "weak"])
 def test_a_replaced_message_table_requires_a_choice(
-    schema: Schema, forward_once: ForwardOnce, choice: str, resent: int
+    schema: Schema, forward_once: ForwardOnce, flags: list[str], choice: str, resent: int
 ) -> None:
     q, url, client = schema
     q.put_many([b"1", b"2"])
@@ -449,7 +450,7 @@ def test_a_replaced_message_table_requires_a_choice(
     client.execute("ALTER TABLE mpq_message RENAME TO old")
     client.execute("CREATE TABLE mpq_message (LIKE old INCLUDING ALL)")
     client.execute("INSERT INTO mpq_message SELECT * FROM old WHERE seq = 1")  # An older dump.
-    assert "mpq_message was replaced" in forward_once(url, code=7)
+    assert "mpq_message was replaced" in forward_once(url, *flags, code=7)
     assert f"{resent} resent" in forward_once(url, "--acked", choice)
     assert "0 resent" in forward_once(url)
 
