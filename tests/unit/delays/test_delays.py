@@ -33,17 +33,18 @@ def test_item_is_not_delivered_before_it_is_due(open_queue: OpenQueue) -> None:
     q = open_queue(durability="none")
     before = time.time()
     q.put(b"later", delay=0.05)
-    q.put(b"now")
     with q.consumer() as c:
-        assert c.next_delay() == 0.0
-        assert bodies(c.reserve_many(5, timeout=0)) == [b"now"]
-        left = c.next_delay()
-        assert left is not None and 0 <= left <= 0.06
         with c.reserve() as item:  # This returns when the delay ends, without another put.
             assert (item.body, item.attempts) == (b"later", 1)
             assert time.time() >= before + 0.05
         assert c.next_delay() is None
         assert len(q) == 0
+        q.put(b"much later", delay=3600)
+        q.put(b"now")
+        assert c.next_delay() == 0.0
+        assert bodies(c.reserve_many(5, timeout=0)) == [b"now"]
+        left = c.next_delay()
+        assert left is not None and 0 < left <= 3600.01
 
 
 def test_due_items_are_delivered_first_and_delayed_items_block_nothing(
