@@ -1,6 +1,6 @@
 # Fuzz the code that opens, scans and repairs a queue. See fuzz.c.
 #
-#   make check                      run RUNS inputs for each of the seeds SEED and SEED + 1
+#   make check                      run the corpus and RUNS new inputs each for SEED and SEED + 1
 #   make replay INPUT=FILE          replay a crash-* file from BUILD, or the decoded Base64 input
 #                                   from a crash report
 #
@@ -11,18 +11,21 @@ PYTHON ?= python3
 CLANG := $(shell command -v clang)
 RUNS ?= 6000
 SEED ?= 1
+DEBUG_INFO ?= -g
 CORE := $(filter-out $(NATIVE)/python/%,$(wildcard $(NATIVE)/*/*.c))
 $(if $(CORE),,$(error no C sources found in $(NATIVE)))
 HEADERS := $(wildcard $(NATIVE)/*/*.h) $(wildcard ../crash/*.h)
 FLAGS := -std=c11 -D_GNU_SOURCE -Wall -Wextra -Wshadow -I$(NATIVE) -I../crash -pthread \
-         -O2 -g -fno-omit-frame-pointer -fno-sanitize-recover=all \
+         -O1 $(DEBUG_INFO) -fno-omit-frame-pointer -fno-sanitize-recover=all \
          -DIMAGES='"$(abspath $(BUILD))/images"'
 ifneq ($(CLANG),)
 CC := $(CLANG)
 FLAGS += -fsanitize=fuzzer-no-link,address,undefined
 LINK := -fsanitize=fuzzer,address,undefined
-COMMAND := ./fuzz -runs=$(RUNS) -seed=$$seed -max_len=481 -timeout=20 -rss_limit_mb=1024 \
-           -malloc_limit_mb=256 -verbosity=0 corpus
+# Each seed gets half of the corpus. libFuzzer counts those inputs as runs.
+CORPUS := corpus/$$((seed % 2))
+COMMAND := ./fuzz -runs=$$(($$(ls $(CORPUS) | wc -l) + $(RUNS))) -seed=$$seed -max_len=481 \
+           -timeout=20 -rss_limit_mb=1024 -malloc_limit_mb=256 -verbosity=0 $(CORPUS)
 else
 CC := cc
 FLAGS += -fsanitize=address,undefined -DFUZZ_STANDALONE

@@ -43,17 +43,21 @@ def unpack(target: Path) -> int:
 
 def write_corpus(corpus: Path, images: int) -> None:
     """Write an unedited input and a random sample of the kinds of edit, for each image and mode."""
-    corpus.mkdir(exist_ok=True)
+    inputs: dict[str, bytes] = {}
     choices = random.Random(1)
     for image in range(images):
         for flags in FLAGS:
             head = bytes([image | flags])
-            (corpus / f"whole-{image}-{flags}").write_bytes(head)
-            for kind in choices.sample(range(16), 7):  # CI must have runs left for mutations.
+            inputs[f"whole-{image}-{flags}"] = head
+            for kind in choices.sample(range(16), 7):
                 edit = bytes([kind | 0xC0]) + choices.randbytes(EDIT - 1)
-                (corpus / f"edit-{image}-{flags}-{kind}").write_bytes(head + edit)
+                inputs[f"edit-{image}-{flags}-{kind}"] = head + edit
     for number, found in enumerate(REGRESSIONS):
-        (corpus / f"found-{number}").write_bytes(bytes.fromhex(found))
+        inputs[f"found-{number}"] = bytes.fromhex(found)
+    for number, (name, data) in enumerate(inputs.items()):
+        half = corpus / str(number % 2)  # Two fuzzers run in parallel.
+        half.mkdir(parents=True, exist_ok=True)
+        (half / name).write_bytes(data)
 
 
 if __name__ == "__main__":
