@@ -5,18 +5,20 @@ usage: run.py [--full] [MODEL ...]
 Each run compiles a verifier, searches the state space exhaustively and prints the number of states.
 Correct models must pass. Variants with a seeded bug must fail, which shows that the model can
 detect that bug. --full adds larger configurations, which need minutes and several GB of memory.
+The verifiers are compiled much faster if tcc is installed.
 """
 
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-CC = ["cc", "-w", "-DSAFETY", "-DNOREDUCE", "-DMEMLIM=6000"]
+FLAGS = ["-w", "-DSAFETY", "-DNOREDUCE", "-DMEMLIM=6000"]
 
 # These tables map each model to its configurations, written as preprocessor definitions.
 # In SEEDED_BUGS, the first word selects the bug and is prefixed with BREAK_.
@@ -117,7 +119,7 @@ SEEDED_BUGS: dict[str, list[str]] = {
 }
 
 
-def search(model: str, definitions: str, cflags: str) -> tuple[int, str]:
+def search(model: str, definitions: str, compiler: str) -> tuple[int, str]:
     """Verify a configuration and return the state count and the first violation, or ""."""
     flags = [f"-D{one}" for one in definitions.split()]
     with tempfile.TemporaryDirectory() as work:
@@ -129,7 +131,7 @@ def search(model: str, definitions: str, cflags: str) -> tuple[int, str]:
             return done.stdout
 
         call("spin", "-a", *flags, str(HERE / f"{model}.pml"))
-        call(*CC, *cflags.split(), "-o", "pan", "pan.c")
+        call(*compiler.split(), *FLAGS, "-o", "pan", "pan.c")
         output = call("./pan", "-n", "-m400000", "-w22")
     states = re.search(r"([\d.e+]+) states, stored", output)
     errors = re.search(r"errors: (\d+)", output)
@@ -147,14 +149,15 @@ def main(arguments: list[str]) -> int:
     """Print one line per run, and return 1 if any result is unexpected."""
     full = "--full" in arguments
     models = [one for one in arguments if not one.startswith("-")] or list(CORRECT)
-    cflags = "-O1 -DCOLLAPSE" if full else "-O1"
+    # Most searches take less time than an optimizing compiler needs to build their verifier.
+    quick = "tcc" if shutil.which("tcc") else "cc -O0"
     total = runs = bad = 0
     for model in models:
         instances = [(one, False) for one in CORRECT[model] + (LARGE[model] if full else [])]
         instances += [(f"BREAK_{one}", True) for one in SEEDED_BUGS[model]]
         for definitions, broken in instances:
-            # Seeded bugs are found so quickly that optimizing the verifier would not pay off.
-            states, violation = search(model, definitions, "-O0" if broken else cflags)
+            compiler = "cc -O1 -DCOLLAPSE" if full and not broken else quick
+            states, violation = search(model, definitions, compiler)
             unexpected = bool(violation) != broken
             total += states
             runs += 1
