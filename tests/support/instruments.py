@@ -13,6 +13,12 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).resolve().parents[1]
+FULL = os.environ.get("MPQ_FULL") == "1"
+
+
+def size(default: int, *, full: int) -> int:
+    """Return the size of a sampled test, which is larger if MPQ_FULL=1."""
+    return full if FULL else default
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -20,7 +26,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for report in terminalreporter.getreports("passed"):
         for line in report.capstdout.splitlines():
             if line.startswith("a short run: "):
-                terminalreporter.line(f"{report.head_line}: {line} (.ci/run proof)")
+                terminalreporter.line(f"{report.head_line}: {line} (MPQ_FULL=1 .ci/run)")
 
 
 def need(*tools: str) -> None:

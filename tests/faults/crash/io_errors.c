@@ -1,11 +1,12 @@
 /* io_errors.c - Fail the Nth I/O call of each kind, for N = 1, 2, ... until no call fails.
  *
- * usage: io_errors [group | all | sample | KIND] [on]
+ * usage: io_errors [group | all | sample | quick | KIND] [on]
  *        io_errors POLICY KIND ERRNO N once|always SCRIPT
  *
  * `all` tests every durability policy instead of only `group`. `sample` fails only every fifth call
- * of a kind after the first 40. KIND selects one kind of call, and `on` continues after a
- * violation. The second form replays one run.
+ * of a kind after the first 40. `quick` fails the same calls, but takes the errno values in turn
+ * instead of trying them all. KIND selects one kind of call, and `on` continues after a violation.
+ * The second form replays one run.
  *
  * Script 0 covers the life cycle of a queue, and script 1 dead-letters and redrives items. Script 2
  * holds items, and detaches, compacts and frees their segments. Each script runs in memory under
@@ -451,8 +452,24 @@ static bool run_case(unsigned script, uint32_t policy, enum kind kind, int error
     return triggered;
 }
 
-static bool all, sample;
+static bool all, sample, quick;
 static const char *only; /* the kind of call to test; NULL = all */
+
+/* Returns the N that comes `count` places after `n` in the sequence of calls to fail. */
+static uint64_t advance(uint64_t n, int count)
+{
+    while (count-- > 0)
+        n += sample && n >= 40 ? 5 : 1;
+    return n;
+}
+
+static int errno_count(int kind)
+{
+    int count = 0;
+    while (faulty_errnos[kind][count] != 0)
+        count++;
+    return count;
+}
 
 static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64_t *most)
 {
@@ -468,9 +485,11 @@ static uint64_t all_of(unsigned script, uint32_t policy, unsigned worker, uint64
                 if (always && faulty_errnos[kind][i] == EINTR &&
                     (kind == KIND_pread || kind == KIND_pwrite))
                     continue;
-                uint64_t n = 1;
+                /* A permanent fault gets the next errno value, so most calls get two values. */
+                const int turns = quick ? errno_count(kind) : 1;
+                uint64_t n = advance(1, (i + always) % turns);
                 for (; run_case(script, policy, (enum kind)kind, faulty_errnos[kind][i], n, always);
-                     n += sample && n >= 40 ? 5 : 1)
+                     n = advance(n, turns))
                     runs++;
                 runs++;
                 *most = mpq_max64(*most, n);
@@ -511,7 +530,8 @@ int main(int argc, char **argv)
         return replay(argv);
     keep_going = argc > 2;
     all = argc > 1 && strcmp(argv[1], "all") == 0;
-    sample = argc > 1 && strcmp(argv[1], "sample") == 0;
+    quick = argc > 1 && strcmp(argv[1], "quick") == 0;
+    sample = quick || (argc > 1 && strcmp(argv[1], "sample") == 0);
     only = argc > 1 && !all && !sample && strcmp(argv[1], "group") != 0 ? argv[1] : NULL;
     struct counters total;
     const int rc = workers_run(work, &total);

@@ -46,6 +46,14 @@ IO_ERRORS = ("io_errors", "msync")
 BACKUP = ("pytest", "cli/backup_import/test_backup_durability.py")
 
 
+def power_from(seed: int) -> tuple[str, ...]:
+    """Return a power search for a rarely exposed bug, starting at a seed known to expose it.
+
+    If the workload changes, the search continues with the following seeds and takes longer.
+    """
+    return ("power", str(seed), "1500", "6")
+
+
 def copies(scenario: str, every: int = 3) -> tuple[str, ...]:
     """Return the command that simulates kills during one scenario of `steps`."""
     return ("steps", "1", str(every), "copies", scenario)
@@ -291,7 +299,7 @@ BUGS = (
         "recovery/rebuild_scan.c",
         "const bool guaranteed = !here || is_guaranteed(",
         "const bool guaranteed = true || is_guaranteed(",
-        POWER,
+        power_from(114),
     ),
     Bug(
         "closing does not sync the watermark",
@@ -354,7 +362,7 @@ BUGS = (
         "ack/reclaim.c",
         "oldest == first && mpq_dedup_save(queue, &error) != MPQ_OK",
         "false",
-        POWER,
+        power_from(73),
     ),
     Bug(
         "a duplicate does not wait for the flush of the original",
@@ -386,7 +394,7 @@ BUGS = (
         "shm/meta.c",
         "    if (io->sync(io, parent) != 0)",
         "    if (0)",
-        POWER,
+        power_from(86),
     ),
     Bug(
         "a delivery is not counted",
@@ -407,14 +415,14 @@ BUGS = (
         "retry/redrive.c",
         "    return mpq_flush(to, &unbounded, error);",
         "    return mpq_put_flush(to, ticket, &unbounded, error);",
-        POWER,
+        power_from(262),
     ),
     Bug(
         "the cursor is written before requeued items are flushed",
         "ack/cursor.c",
         "head->moved_items != consumer->moves_flushed",
         "false",
-        POWER,
+        power_from(580),
     ),
     Bug(
         "the cursor is written before the marks are synced",
@@ -428,7 +436,7 @@ BUGS = (
         "ack/held.c",
         "unflushed ? mpq_flush_now(queue, error) : MPQ_OK",
         "MPQ_OK",
-        ("power", "1354", "1500", "1"),
+        power_from(2055),
     ),
     Bug(
         "a new consumer does not sync the marks of its predecessor",
@@ -470,7 +478,7 @@ BUGS = (
         "consumer/scan.c",
         "        mpq_held_write_resolved(consumer, position);",
         "        ;",
-        POWER,
+        power_from(225),
     ),
     Bug(
         "a detached segment is freed before both cursor slots have its last mark",
@@ -543,7 +551,8 @@ class Rig:
             others = shutil.ignore_patterns("test_*", "canary")  # binaries of tests/native
             shutil.copytree(self.built / kind, build / kind, ignore=others)
             bug.apply(native)
-            _make(native, build, build / bug.command[0], "FAST=-O1", "WERROR=")
+            level = "-O0" if bug.file in EVERYWHERE else "-O1"
+            _make(native, build, build / bug.command[0], f"FAST={level}", "WERROR=")
             return self.run(build, bug.command)
         finally:
             shutil.rmtree(self.directory)

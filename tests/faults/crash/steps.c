@@ -1,6 +1,6 @@
 /* steps.c - Kill a process at each instruction of a queue operation.
  *
- * usage: steps SEED STRIDE POINTS|copies [SCENARIO,... [INSTRUCTION]]
+ * usage: steps SEED STRIDE POINTS|copies|sample [SCENARIO,... [INSTRUCTION]]
  *
  * A child performs one operation under ptrace to record its instruction trace (trail.h). For every
  * STRIDE-th instruction, a new child then runs to that instruction and receives SIGKILL. SEED sets
@@ -21,7 +21,8 @@
  *
  * With `copies`, one child runs the operation, and the checks run on a copy of the queue taken at
  * every STRIDE-th instruction (copied.h). Three copies in four have a simulated live member.
- * Duplicate states are skipped, since most instructions change no shared data.
+ * Duplicate states are skipped, since most instructions change no shared data. `sample` is like
+ * `copies`, but after IDLE steps without a new state, the child runs through its next system call.
  *
  * The summary counts takeovers, gaps and interrupted puts to show that recovery was exercised. An
  * instruction is "missed" if repeated children all took a different path. A failure prints the
@@ -46,7 +47,7 @@
 
 static uint64_t seed_given, random_state;
 static uint64_t stride, points; /* the STRIDE and POINTS arguments */
-static bool copying;
+static bool copying, sampling;
 static const char *points_given;
 static const char *scenario_given; /* the scenarios named on the command line, or NULL for all */
 static char **rest_given; /* the arguments after SCENARIO */
@@ -590,6 +591,8 @@ static void check_copy(struct run *run)
     run->kills++;
 }
 
+#define IDLE 20000
+
 /* Steps one child through its operation. If `only` is nonzero, tests only that instruction. */
 static void copies(struct run *run, const struct scenario *scenario, const char *base,
                    uint64_t only)
@@ -600,11 +603,16 @@ static void copies(struct run *run, const struct scenario *scenario, const char 
     run->mine = run->next;
     run->next += 8;
     pid_t child = tracer_start(scenario->setup, scenario->op, run);
-    do {
+    uint64_t idle = 0;
+    for (bool running = true; running && (only == 0 || run->instructions <= only);) {
+        const uint64_t states = run->kills;
         if (only != 0 ? run->instructions == only : run->instructions % stride == phase)
             check_copy(run);
         run->instructions++;
-    } while (tracer_step(child) && (only == 0 || run->instructions <= only));
+        idle = run->kills == states ? idle + 1 : 0;
+        const bool skip = sampling && only == 0 && idle % IDLE == IDLE - 1;
+        running = skip ? tracer_skip(child) : tracer_step(child);
+    }
     tracer_kill(child);
     survive(run);
     printf("steps: %-15s %7llu instructions, %7llu deaths, %6llu distinct, %6llu half done, "
@@ -675,13 +683,15 @@ static int work(unsigned worker, struct counters *counters)
 
 int main(int argc, char **argv)
 {
+    tracer_init(argv);
     if (argc < 4 || strtoull(argv[2], NULL, 10) == 0) {
-        fprintf(stderr, "usage: steps SEED STRIDE POINTS|copies [SCENARIO [INSTRUCTION]]\n");
+        fprintf(stderr, "usage: steps SEED STRIDE POINTS|copies|sample [SCENARIO [INSTRUCTION]]\n");
         return 2;
     }
     seed_given = strtoull(argv[1], NULL, 10);
     stride = strtoull(argv[2], NULL, 10);
-    copying = strcmp(argv[3], "copies") == 0;
+    sampling = strcmp(argv[3], "sample") == 0;
+    copying = sampling || strcmp(argv[3], "copies") == 0;
     points = strtoull(argv[3], NULL, 10);
     points_given = argv[3];
     scenario_given = argv[4];

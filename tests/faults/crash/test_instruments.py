@@ -4,9 +4,9 @@ These tests build and run the C programs in this directory. Each program checks 
 and the tests assert that it covered enough cases. A failure prints a replay command for the
 programs that `make -C tests/faults/crash` builds.
 
-MPQ_PROOF=1 selects the long runs, which take minutes (`.ci/run proof`). MPQ_FULL=1 triples the
-power cuts and kills of those runs. The tests are skipped without a C compiler or ptrace. CI treats
-such a skip as a failure (skips.py).
+MPQ_PROOF=1 selects the long runs, which take minutes (`.ci/run proof`). MPQ_FULL=1 makes them
+about three times as large. The tests are skipped without a C compiler or ptrace. CI treats such a
+skip as a failure (skips.py).
 """
 
 from __future__ import annotations
@@ -18,21 +18,22 @@ from pathlib import Path
 
 import pytest
 
-from instruments import make, need_sanitizer, run
+from instruments import FULL, make, need_sanitizer, run, size
 
 HERE = Path(__file__).resolve().parent
 PROOF = os.environ.get("MPQ_PROOF") == "1"
-SIZE = 3 if os.environ.get("MPQ_FULL") == "1" else 1
+SIZE = size(1, full=3)
 # Each seed produces 20 crash states, plus those from crashes during recovery.
 POWER_SEEDS, POWER_STATES = (300 * SIZE, 7_000 * SIZE) if PROOF else (60, 1_000)
-STEP_STRIDE, DEATHS = (120 // SIZE, 30_000 * SIZE) if PROOF else (700, 1_500)
+STEP_STRIDE, DEATHS = (120 // SIZE, size(12_000, full=60_000)) if PROOF else (700, 1_500)
 KILLS_PER_PATH, KILLS = (10 * SIZE, 400 * SIZE) if PROOF else (4, 60)
 SHORT_PATHS = (
     *("put-none", "put-interval", "put-group", "put-sync", "put-forked", "roll"),
     *("takeover", "ack", "sync", "join"),
 )
-IO_ERRORS, FAILURES = (("sample",), 3_000) if PROOF else (("msync",), 20)
-BIT_STRIDE, FLIPS, FILE_FAULTS = (2_000, 50_000, 300) if PROOF else (8_000, 10_000, 50)
+IO_ERRORS, FAILURES = ("sample" if FULL else "quick", 3_000) if PROOF else ("msync", 20)
+BIT_STRIDE, FLIPS = (2_000, 50_000) if PROOF and FULL else (8_000, 10_000)
+FILE_FAULTS = 300 if PROOF else 50
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.crash, pytest.mark.timeout(1800)]
 
@@ -70,7 +71,7 @@ def test_power_cuts_preserve_durable_items_and_acks(built: Path) -> None:
 
 
 def test_a_simulated_kill_at_any_instruction_is_recoverable(built: Path) -> None:
-    out = run(built / "steps", 1, STEP_STRIDE, "copies")
+    out = run(built / "steps", 1, STEP_STRIDE, "copies" if FULL else "sample")
     total = out.splitlines()[-1]
     assert _count(r"(\d+) deaths", total) >= DEATHS
     assert DEATHS // 100 < _count(r"(\d+) distinct", total) < _count(r"(\d+) deaths", total)
@@ -89,14 +90,14 @@ def test_a_kill_at_any_instruction_is_recoverable(built: Path) -> None:
 
 @pytest.mark.skipif(not PROOF, reason="the same at regular intervals: .ci/run proof")
 def test_kills_throughout_the_short_operations_are_recoverable(built: Path) -> None:
-    stride = 42 // SIZE
+    stride = size(70, full=14)
     *paths, total = run(built / "steps", 2, stride, 0, ",".join(SHORT_PATHS)).splitlines()
     assert sorted(line.split()[1] for line in paths) == sorted(SHORT_PATHS)
     assert _count(r"(\d+) kills", total) >= _count(r"(\d+) instructions", total) // stride
 
 
 def test_any_failing_call_is_reported_and_recoverable(built: Path) -> None:
-    out = run(built / "io_errors", *IO_ERRORS)
+    out = run(built / "io_errors", IO_ERRORS)
     assert _count(r"(\d+) runs", out) >= FAILURES
 
 

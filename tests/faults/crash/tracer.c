@@ -16,6 +16,17 @@
 
 #define UNTRACEABLE 77 /* exit code of a child that cannot be traced */
 
+void tracer_init(char **argv)
+{
+    if (getenv("GLIBC_TUNABLES") != NULL)
+        return;
+    setenv("GLIBC_TUNABLES",
+           "glibc.cpu.x86_rep_stosb_threshold=0x1000000:"
+           "glibc.cpu.x86_rep_movsb_threshold=0x1000000",
+           1);
+    execv("/proc/self/exe", argv);
+}
+
 __attribute__((noinline)) void tracer_perform(void (*op)(void *arg), void *arg)
 {
     op(arg);

@@ -9,6 +9,9 @@
 /* Reports a failure and exits. The program that uses the tracer defines this function. */
 __attribute__((noreturn)) void tracer_failed(const char *what, int detail);
 
+/* Restarts the program so that glibc does not use repeated string instructions for memset() and
+ * memcpy(), which take one step per byte. Call it first in main(). */
+void tracer_init(char **argv);
 /* Forks a child that runs setup(arg) and stops. When resumed, it calls tracer_perform(). */
 pid_t tracer_start(void (*setup)(void *arg), void (*op)(void *arg), void *arg);
 /* Runs op(arg) in the child, then raises SIGSTOP. */

@@ -6,6 +6,8 @@ BUILD ?= ../../../build/interleave
 include ../../support/core.mk
 CRASH := ../crash
 SEED ?= 1
+ROUNDS ?= 200
+POINTS ?= 60
 SOURCES := $(wildcard *.c) $(CRASH)/tracer.c $(CRASH)/workers.c
 HEADERS := $(CORE_HEADERS) $(wildcard $(CRASH)/*.h) $(wildcard *.h)
 
@@ -17,10 +19,10 @@ $(BUILD)/interleave: $(SOURCES) $(HEADERS) $(fast_core)
 	$(CC) $(FLAGS) $(FAST) -I$(CRASH) $(SOURCES) $(fast_core) -Wl,-z,now -o $@
 
 check: all
-	$(BUILD)/interleave $(SEED) 200 11
+	$(BUILD)/interleave $(SEED) $(ROUNDS) $(POINTS)
 
 every: all
-	$(BUILD)/interleave $(SEED) 20000 1
+	$(BUILD)/interleave $(SEED) 20000 0
 
 clean:
 	rm -rf $(BUILD)

@@ -1,11 +1,11 @@
 /* interleave.c - Interleave real processes at instruction granularity.
  *
- * usage: interleave SEED ROUNDS STRIDE [random ROUND | PAIR SYSCALLS STEPS]
+ * usage: interleave SEED ROUNDS POINTS [random ROUND | PAIR SYSCALLS STEPS]
  *
  * In a pair, actor A stops partway through its operation while actor B runs. A resumes when B
- * finishes or has waited for several turns. One time in four, A is killed instead. This repeats for
- * every STRIDE-th instruction of A, from an offset set by SEED. If STRIDE is above 1, each pair is
- * limited to 60 points. With FIRST_CLAIMED, B makes its claim before A starts.
+ * finishes or has waited for several turns. One time in four, A is killed instead. This repeats at
+ * POINTS evenly spaced instructions of A, from an offset set by SEED, or at every instruction if
+ * POINTS is 0. With FIRST_CLAIMED, B makes its claim before A starts.
  *
  * In a random round, two or three actors take turns. A turn lasts a few instructions, or until the
  * next system call or sleep. Actors are occasionally killed and restarted.
@@ -249,7 +249,7 @@ static uint32_t measure(const struct pair *pair, uint32_t spans[SPANS], uint32_t
     return count;
 }
 
-static void explore_pair(const struct pair *pair, uint64_t stride, uint64_t points)
+static void explore_pair(const struct pair *pair, uint64_t points)
 {
     static uint32_t spans[SPANS];
     const struct tally was = referee.counters;
@@ -257,9 +257,7 @@ static void explore_pair(const struct pair *pair, uint64_t stride, uint64_t poin
     uint64_t total = 0, done = 0;
     for (uint32_t i = 0; i < count; i++)
         total += spans[i];
-    uint64_t apart = stride * 16;
-    if (stride > 1 && points != 0 && total * 16 / apart > points)
-        apart = total * 16 / points;
+    const uint64_t apart = points == 0 || points > total ? 16 : total * 16 / points;
     random_state = seed_given * 1000003 + (uint64_t)(pair - pairs);
     for (uint64_t at = next_random() % apart; at < total * 16; at += apart) {
         uint64_t left = at / 16;
@@ -354,7 +352,7 @@ static int work(unsigned worker, struct counters *counters)
     if (mkdir(referee.base, 0700) != 0 || referee.shared == MAP_FAILED)
         return 2;
     tracer_pin(worker);
-    const uint64_t rounds = strtoull(words[2], NULL, 10), stride = strtoull(words[3], NULL, 10);
+    const uint64_t rounds = strtoull(words[2], NULL, 10), points = strtoull(words[3], NULL, 10);
     const bool named = word_count > 5;
     if (named && worker == 0 && strcmp(words[4], "random") == 0)
         round_of(strtoull(words[5], NULL, 10));
@@ -363,7 +361,7 @@ static int work(unsigned worker, struct counters *counters)
             pair_at(&pairs[i], (uint32_t)strtoul(words[5], NULL, 10),
                     (uint32_t)strtoul(words[6], NULL, 10));
         else if (!named && i % WORKERS == worker)
-            explore_pair(&pairs[i], stride, 60);
+            explore_pair(&pairs[i], points);
         fflush(stdout);
     }
     for (uint64_t round = worker; !named && round < rounds; round += WORKERS)
@@ -377,8 +375,9 @@ static int work(unsigned worker, struct counters *counters)
 
 int main(int argc, char **argv)
 {
-    if (argc < 4 || strtoull(argv[3], NULL, 10) == 0) {
-        fprintf(stderr, "usage: interleave SEED ROUNDS STRIDE [random ROUND | PAIR CALLS STEPS]\n");
+    tracer_init(argv);
+    if (argc < 4) {
+        fprintf(stderr, "usage: interleave SEED ROUNDS POINTS [random ROUND | PAIR CALLS STEPS]\n");
         return 2;
     }
     seed_given = strtoull(argv[1], NULL, 10);

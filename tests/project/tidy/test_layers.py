@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from instruments import TESTS, need
+from instruments import TESTS, make, need
 
 NATIVE = TESTS.parent / "mpqueue" / "native"
 LAYERS = (  # lowest first
@@ -83,14 +83,15 @@ def test_includes_use_full_paths_and_never_point_upward() -> None:
 
 
 @pytest.mark.exhaustive
-def test_symbol_references_never_point_upward_or_form_a_cycle(tmp_path: Path) -> None:
+@pytest.mark.timeout(600)
+def test_symbol_references_never_point_upward_or_form_a_cycle(build: Path) -> None:
     """Includes alone cannot show this, because mpq.h declares functions of every layer."""
     need("cc", "nm")
     defined: dict[str, Path] = {}
     used: list[tuple[Path, str]] = []
-    output = tmp_path / "unit.o"
-    for path in (path for path in CORE if path.suffix == ".c"):
-        subprocess.run([*CC, "-c", NATIVE / path, "-o", output], check=True)
+    objects = {p: build / "fast/core" / p.with_suffix(".o") for p in CORE if p.suffix == ".c"}
+    make("native", build, *map(str, objects.values()))
+    for path, output in objects.items():
         for line in subprocess.check_output(["nm", "-gP", output], text=True).splitlines():
             symbol, kind = line.split()[:2]
             if kind == "U":
