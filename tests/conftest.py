@@ -7,7 +7,6 @@ import gc
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._core import semaphore
 from mpqueue._model import layout
@@ -118,7 +118,7 @@ def run_python() -> RunPython:
     """Return a function that runs a script with `python -W error` and returns its stdout."""
 
     def runner(script: str, *arguments: object) -> str:
-        done = subprocess.run(
+        done = forked.run(
             [
                 sys.executable,
                 "-P",

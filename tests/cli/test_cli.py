@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from forked_cli import run_cli
 from mpqueue._model import layout
@@ -139,7 +140,7 @@ def test_seal_rejects_puts_and_ends_get_follow(run: Run, path: str) -> None:
 
 def test_get_follow_prints_each_item_on_arrival(path: str) -> None:
     with mpqueue.Queue(path) as queue:
-        follower = subprocess.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
+        follower = forked.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
         assert follower.stdout is not None
         for number in range(5):
             queue.put(b"%d" % number)
@@ -166,9 +167,7 @@ def test_broken_pipe_leaves_items_in_the_queue(path: str) -> None:
         queue.put_many([b"x" * 1000] * 1000)
     reading, writing = os.pipe()
     os.close(reading)
-    done = subprocess.run(
-        [*MPQUEUE, "get", path, "-n", "all"], stdout=writing, stderr=subprocess.PIPE
-    )
+    done = forked.run([*MPQUEUE, "get", path, "-n", "all"], stdout=writing, stderr=subprocess.PIPE)
     os.close(writing)
     assert done.returncode == 141
     assert done.stderr == b""
@@ -278,7 +277,7 @@ def test_missing_queue_and_usage_errors(run: Run, path: str) -> None:
 def test_signal_interrupts_a_waiting_get(path: str) -> None:
     mpqueue.Queue(path).close()
     for number in (signal.SIGINT, signal.SIGTERM):
-        waiting = subprocess.Popen(
+        waiting = forked.Popen(
             [*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
         with mpqueue.Queue(path) as queue:
@@ -360,7 +359,7 @@ def test_get_follow_exits_when_its_reader_closes_the_pipe(path: str) -> None:
     """The process must release the consumer role even though it has nothing more to write."""
     with mpqueue.Queue(path) as queue:
         queue.put(b"1")
-        process = subprocess.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
+        process = forked.Popen([*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE)
         assert process.stdout is not None
         assert process.stdout.readline() == b"1\n"
         process.stdout.close()
@@ -376,9 +375,7 @@ def test_get_waits_for_the_consumer_role(run: Run, path: str) -> None:
             stderr = run("get", path, code=4).stderr
             assert f"process {os.getpid()}".encode() in stderr
             assert b"--wait" in stderr
-            later = subprocess.Popen(
-                [*MPQUEUE, "get", path, "--wait", "1h"], stdout=subprocess.PIPE
-            )
+            later = forked.Popen([*MPQUEUE, "get", path, "--wait", "1h"], stdout=subprocess.PIPE)
             consumer.take()
         assert later.communicate()[0] == b"2\n"
         assert later.returncode == 0
@@ -425,7 +422,7 @@ def test_stats_does_not_count_itself_as_a_member(run: Run, path: str) -> None:
 @pytest.mark.parametrize("args", [["--help"], ["--version"], ["put", "--help"]])
 def test_help_that_cannot_be_written_is_an_error(args: list[str]) -> None:
     with open("/dev/full", "wb") as full:
-        done = subprocess.run([sys.executable, "-P", "-m", "mpqueue", *args], stdout=full)
+        done = forked.run([sys.executable, "-P", "-m", "mpqueue", *args], stdout=full)
     assert done.returncode == 74
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue.cli import SUBCOMMANDS
 
@@ -73,7 +74,7 @@ def _wait_until_asleep(process: subprocess.Popen[bytes]) -> None:
 def test_one_signal_stops_a_blocked_subcommand(
     tmp_path: Path, full_pipe: int, name: str, number: int
 ) -> None:
-    with subprocess.Popen(
+    with forked.Popen(
         [*MPQUEUE, name, *ARGUMENTS.get(name, "q").split()],
         cwd=tmp_path,
         env={**os.environ, "PYTHONUNBUFFERED": "", "TMPDIR": str(tmp_path)},
@@ -81,7 +82,7 @@ def test_one_signal_stops_a_blocked_subcommand(
         stdout=full_pipe,
         stderr=full_pipe,
         start_new_session=True,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        preexec_fn=forked.reset_signals,
     ) as process:
         try:
             _wait_until_asleep(process)
@@ -98,7 +99,7 @@ def test_one_signal_stops_a_blocked_subcommand(
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_a_short_write_is_not_acked(tmp_path: Path, full_pipe: int, unbuffered: str) -> None:
     os.set_blocking(full_pipe, False)
-    done = subprocess.run(
+    done = forked.run(
         [*MPQUEUE, "get", tmp_path / "q", "-n", "all"],
         env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
         stdout=full_pipe,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from forked_cli import run_cli
 from mpqueue.cli import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes
@@ -135,7 +136,7 @@ def test_zsh_completes(tmp_path: Path) -> None:
 
 
 def test_an_unknown_shell_is_refused() -> None:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-P", "-m", "mpqueue", "--completion", "tcsh"],
         capture_output=True,
         text=True,

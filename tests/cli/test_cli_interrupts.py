@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
@@ -57,7 +58,7 @@ def path(tmp_path: Path) -> str:
 
 
 def _run(args: list[str], **options: object) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run([*MPQUEUE, *args], stderr=subprocess.PIPE, **options)
+    return forked.run([*MPQUEUE, *args], stderr=subprocess.PIPE, **options)
 
 
 @pytest.mark.exhaustive
@@ -90,7 +91,7 @@ def test_interrupts_that_are_ignored_stay_ignored(path: str) -> None:
         "import os, signal, sys",
         "import os, signal, sys\nsignal.signal(signal.SIGINT, signal.SIG_IGN)",
     )
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-P", "-c", code, str(int(signal.SIGINT)), "5", "stats", path],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -132,7 +133,7 @@ def test_a_signal_to_the_whole_group_is_silent(
     args = [path if arg == "PATH" else arg for arg in args]
     for delay_ms in (0, 50, 400):
         reading, writing = os.pipe()
-        process = subprocess.Popen(
+        process = forked.Popen(
             [*MPQUEUE, *args],
             stdin=subprocess.PIPE,
             stdout=writing,  # The pipe is never read, so large output blocks.
@@ -175,7 +176,7 @@ def test_interrupted_put_reports_the_exact_item_count(path: str) -> None:
     lines = b"".join(b"%d\n" % number for number in range(100_000))
     with mpqueue.Queue(path) as q:
         before = q.stats().items_enqueued
-        process = subprocess.Popen(
+        process = forked.Popen(
             [*MPQUEUE, "put", path, "--print-seq"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -189,7 +190,7 @@ def test_interrupted_put_reports_the_exact_item_count(path: str) -> None:
         assert count == q.stats().items_enqueued - before > 0
         for number in SIGNALS:
             before = q.stats().items_enqueued
-            process = subprocess.Popen(
+            process = forked.Popen(
                 [*MPQUEUE, "put", path], stdin=subprocess.PIPE, stderr=subprocess.PIPE
             )
             assert process.stdin is not None

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._util.plural import count
@@ -206,7 +207,7 @@ def test_os_error_names_the_path_given_by_the_user(
         assert main(args) == exit_codes.IO_ERROR
         assert f"No such file or directory: '{missing}'" in capfd.readouterr().err
     with open("/dev/full", "wb") as full:
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, "-P", "-m", "mpqueue", "get", q.path],
             stdout=full,
             stderr=subprocess.PIPE,
@@ -219,7 +220,7 @@ def test_error_for_an_oversized_line_suggests_remedies(
     open_queue: OpenQueue, tmp_path: Path
 ) -> None:
     q = open_queue(durability="none", max_item=1000)
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-P", "-m", "mpqueue", "put", q.path],
         input=b"x" * (2 << 20),
         capture_output=True,
@@ -245,7 +246,7 @@ def test_put_fills_the_remaining_capacity(
 ) -> None:
     q = open_queue(durability="none", capacity=3)
     q.put_many([b"a", b"b"])
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-P", "-m", "mpqueue", "put", q.path, "--on-full", *policy],
         input=b"1\n2\n3\n",
         capture_output=True,

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import RunPython
 from mpqueue.cli import main
@@ -71,7 +72,7 @@ def test_get_acks_only_the_items_that_were_read(
         queue.put_many([b"one", b"two", b"end"])
         command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool), "-n", "3"]
         ours, theirs = os.pipe() if kind == "pipe" else [s.detach() for s in socket.socketpair()]
-        with subprocess.Popen(command, stdout=theirs) as get, open(ours, "rb", 0) as reader:
+        with forked.Popen(command, stdout=theirs) as get, open(ours, "rb", 0) as reader:
             os.close(theirs)
             for size in reads:
                 assert len(reader.read(size)) == min(size, 4)
@@ -86,7 +87,7 @@ def test_get_keeps_its_leases_while_the_reader_is_slow(spool: Path) -> None:
     with mpqueue.Queue(spool, lease_timeout=0.2) as queue:
         queue.put(b"job")
         command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool), "-n", "all"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as get:
+        with forked.Popen(command, stdout=subprocess.PIPE) as get:
             assert get.stdout is not None
             select.select([get.stdout], [], [])
             time.sleep(0.3)

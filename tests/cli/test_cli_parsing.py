@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import io
 import os
-import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import forked
 from forked_cli import run_cli
 from mpqueue import exceptions
 from mpqueue.cli import SUBCOMMANDS, build_parser
@@ -227,7 +227,7 @@ def test_help_imports_no_subcommand_and_nothing_heavy() -> None:
         "loaded |= {m for m in sys.modules if m.startswith('mpqueue.cli.commands')}\n"
         "sys.exit(str(loaded) if loaded else 0)\n"
     )
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
+    done = forked.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 

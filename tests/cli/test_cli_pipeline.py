@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support.exit_codes import UsageError
@@ -43,8 +44,8 @@ def test_a_refused_item_stays_in_the_source_queue(
         a.put_many(BODIES)
         reading, writing = connect()
         with (
-            subprocess.Popen([*MPQUEUE, "get", a.path, "-n", "all", form], stdout=writing) as get,
-            subprocess.Popen([*MPQUEUE, name, b.path, form, *rest], stdin=reading) as put,
+            forked.Popen([*MPQUEUE, "get", a.path, "-n", "all", form], stdout=writing) as get,
+            forked.Popen([*MPQUEUE, name, b.path, form, *rest], stdin=reading) as put,
         ):
             os.close(reading)
             os.close(writing)
@@ -87,15 +88,15 @@ def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str
         a.put_many([b"{}", b"{}"], keys=["1", "2"])
         arguments = [*MPQUEUE, "get", a.path, "-n", "all", form]
         with subprocess.Popen(arguments, stdout=subprocess.PIPE) as get:
-            put = subprocess.run([*MPQUEUE, name, b.path, *options], stdin=get.stdout, check=False)
+            put = forked.run([*MPQUEUE, name, b.path, *options], stdin=get.stdout, check=False)
         assert (put.returncode, len(a), len(b)) == (2, 2, 0)
 
 
 def test_only_put_refuses_a_single_item_with_several_lines(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
         a.put(b"one\ntwo")
-        with subprocess.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
-            put = subprocess.run([*MPQUEUE, "put", b.path], stdin=get.stdout, check=False)
+        with forked.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
+            put = forked.run([*MPQUEUE, "put", b.path], stdin=get.stdout, check=False)
         assert (put.returncode, len(a), len(b)) == (2, 1, 0)
         assert subprocess.check_output([*MPQUEUE, "get", a.path]) == b"one\ntwo\n"
 
@@ -105,7 +106,7 @@ def test_exec_with_pipefail_keeps_an_item_if_the_filter_or_put_fails(tmp_path: P
         a.put_many([b"pass", b"filtered", b"passes but is too long"])
         script = f"grep pass | {shlex.join([*MPQUEUE, 'put', str(b.path)])}"
         command = [*MPQUEUE, "exec", a.path, "--until-empty", "--max-attempts", "1", "--"]
-        done = subprocess.run([*command, "bash", "-o", "pipefail", "-c", script], check=False)
+        done = forked.run([*command, "bash", "-o", "pipefail", "-c", script], check=False)
         assert done.returncode == 9
         assert [item.body for item in b.consumer().drain(ack="on_read")] == [b"pass"]
     with inspect(tmp_path / "a" / "dead") as dead:
@@ -115,7 +116,7 @@ def test_exec_with_pipefail_keeps_an_item_if_the_filter_or_put_fails(tmp_path: P
 def test_a_killed_get_leaves_no_fragment_in_the_pipe(tmp_path: Path) -> None:
     with mpqueue.Queue(tmp_path / "a") as a:
         a.put(BODIES[1])
-        with subprocess.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
+        with forked.Popen([*MPQUEUE, "get", a.path], stdout=subprocess.PIPE) as get:
             select.select([get.stdout], [], [])
             get.kill()
             get.wait()

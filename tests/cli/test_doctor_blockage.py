@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._model import layout
 from mpqueue.cli import main
@@ -227,7 +228,7 @@ def test_a_stopped_consumer(spool: Path) -> None:
         "import mpqueue, os, sys; c = mpqueue.Queue(sys.argv[1]).consumer();"
         f"os.kill(os.getpid(), {signal.SIGSTOP:d})"
     )
-    with subprocess.Popen([sys.executable, "-P", "-c", script, spool]) as child:
+    with forked.Popen([sys.executable, "-P", "-c", script, spool]) as child:
         try:
             os.waitid(os.P_PID, child.pid, os.WSTOPPED)
             assert f"`kill -CONT {child.pid}`" in _blocked(spool)
@@ -264,7 +265,7 @@ def test_the_file_size_limit_of_a_producer(spool: Path) -> None:
         "except OSError as error: print(error.errno, flush=True); input()"
     )
     command = [sys.executable, "-P", "-c", script, str(spool)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+    with forked.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdin and child.stdout and child.stdout.readline()
         resource.prlimit(child.pid, resource.RLIMIT_FSIZE, (1 << 20, resource.RLIM_INFINITY))
         os.write(child.stdin.fileno(), b"\n")

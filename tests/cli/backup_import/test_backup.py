@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._core import backup
 from mpqueue._model import layout
@@ -73,7 +74,7 @@ def test_backup_of_a_busy_queue_is_consistent(spool: Path, tmp_path: Path) -> No
     code = textwrap.dedent(WORKER_SCRIPT)
     logs = {name: tmp_path / name for name in ("put", "put2", "ack")}
     workers = [
-        subprocess.Popen([sys.executable, "-P", "-c", code, name[:3], spool, log])
+        forked.Popen([sys.executable, "-P", "-c", code, name[:3], spool, log])
         for name, log in logs.items()
     ]
     copies = []

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 
@@ -59,12 +60,6 @@ class Barrier:
         os.close(self._go)
 
 
-def _reset_signals() -> None:
-    """Restore the signals that are ignored under nohup or in a shell's background job."""
-    for number in (signal.SIGHUP, signal.SIGINT):
-        signal.signal(number, signal.SIG_DFL)
-
-
 class Rig:
     """A queue, a working directory and the `mpqueue exec` processes started on them."""
 
@@ -75,12 +70,12 @@ class Rig:
 
     def start(self, *args: object, **options: object) -> subprocess.Popen[bytes]:
         """Start `mpqueue exec`. `args` contains its options, "--" and the command."""
-        process = subprocess.Popen(
+        process = forked.Popen(
             [*EXEC, self.q.path, *map(str, args)],
             **{
                 "cwd": self.where,
                 "stderr": subprocess.PIPE,
-                "preexec_fn": _reset_signals,
+                "preexec_fn": forked.reset_signals,
                 **options,
             },
         )

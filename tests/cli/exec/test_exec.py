@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from exec_rig import (
     EXEC,
@@ -294,7 +295,7 @@ def test_invalid_arguments_are_rejected_before_an_item_is_reserved(
 
 
 def test_exit_codes_for_a_missing_queue_and_a_busy_consumer(rig: Rig, tmp_path: Path) -> None:
-    assert subprocess.run([*EXEC, tmp_path / "none", "--", "true"], stderr=-3).returncode == 7
+    assert forked.run([*EXEC, tmp_path / "none", "--", "true"], stderr=-3).returncode == 7
     with rig.q.consumer():
         rig.run("--", "true", code=4)
 

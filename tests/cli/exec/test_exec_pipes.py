@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from exec_rig import EXEC, Rig, rig
 from forked_cli import run_cli
@@ -35,7 +36,7 @@ def test_items_stay_queued_until_put_has_stored_the_output(
         if sealed:
             target.seal()
         argv = [*EXEC[:-1], words[0], "--until-empty", rig.q.path, *words[1:]]
-        with subprocess.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
+        with forked.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
             assert subprocess.run(argv, stdout=put.stdin, check=False).returncode == code
         assert (len(rig.q), len(target)) == ((3, 0) if sealed else (0, 3))
 
@@ -67,7 +68,7 @@ def test_put_stores_the_whole_output_of_successful_jobs_only(rig: Rig, words: li
     rig.q.put_many([b"%d" % n for n in range(20)])
     argv = [*EXEC[:-1], words[0], "--until-empty", "-j3", "--max-attempts=1", rig.q.path]
     with mpqueue.Queue(rig.where / "target") as target:
-        with subprocess.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
+        with forked.Popen([*EXEC[:-1], "put", target.path], stdin=subprocess.PIPE) as put:
             done = subprocess.run(
                 [*argv, *words[1:]],
                 stdout=put.stdin,

@@ -10,13 +10,13 @@ import contextlib
 import os
 import select
 import signal
-import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+import forked
 from exec_rig import (
     EXEC,
     Barrier,
@@ -215,7 +215,7 @@ def test_items_dead_lettered_by_the_queue_are_reported(rig: Rig) -> None:
     rig.q.set_options(max_attempts=1)
     rig.q.put(b"job")
     crash = "import mpqueue, os, sys; c = mpqueue.Queue(sys.argv[1]).consumer(); i = c.reserve()"
-    subprocess.run([sys.executable, "-P", "-c", f"{crash}; os._exit(0)", rig.q.path], check=True)
-    done = subprocess.run([*EXEC, rig.q.path, "--until-empty", "--", "true"], capture_output=True)
+    forked.run([sys.executable, "-P", "-c", f"{crash}; os._exit(0)", rig.q.path], check=True)
+    done = forked.run([*EXEC, rig.q.path, "--until-empty", "--", "true"], capture_output=True)
     assert (done.returncode, len(rig.q.dead)) == (9, 1)
     assert b"1 dead letter" in done.stderr

@@ -27,6 +27,7 @@ from typing import NoReturn, Self
 
 import pytest
 
+import forked
 import mpqueue
 
 TIMEOUT = 60.0
@@ -145,7 +146,7 @@ def receive():
         env: dict[str, str] | None = None,
     ) -> None:
         command = [*prefix, sys.executable, "-P", "-W", "error", "-c"]
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [
                 *command,
                 self._PRELUDE + textwrap.dedent(script),

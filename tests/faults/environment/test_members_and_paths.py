@@ -10,12 +10,12 @@ import contextlib
 import errno
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue import metrics
 from rig import Child, drain
@@ -45,7 +45,7 @@ q.close()
 def run_cli(*words: object) -> str:
     """Run the CLI and return its standard output."""
     command = [sys.executable, "-P", "-m", "mpqueue", *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    return forked.run(command, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.exhaustive
@@ -158,17 +158,17 @@ def test_any_path_works(tmp_path: Path, name: bytes) -> None:
 def test_any_path_works_on_the_command_line(tmp_path: Path, name: bytes) -> None:
     path = os.fsencode(tmp_path) + b"/" + name
     command = [sys.executable, "-P", "-m", "mpqueue"]
-    done = subprocess.run([*command, "put", path], input=b"one\ntwo\n", capture_output=True)
+    done = forked.run([*command, "put", path], input=b"one\ntwo\n", capture_output=True)
     assert (done.returncode, _control_characters(done.stderr)) == (0, b""), done.stderr
-    done = subprocess.run([*command, "get", path, "-n", "2"], capture_output=True)
+    done = forked.run([*command, "get", path, "-n", "2"], capture_output=True)
     assert (done.returncode, done.stdout) == (0, b"one\ntwo\n"), done.stderr
     for subcommand in ("init", "stats", "verify", "doctor", "top", "repair"):
         once = ["--once"] if subcommand == "top" else []
-        done = subprocess.run([*command, subcommand, path, *once], capture_output=True)
+        done = forked.run([*command, subcommand, path, *once], capture_output=True)
         assert done.returncode == 0, (subcommand, done.stdout, done.stderr)
         assert b"Traceback" not in done.stderr
         assert _control_characters(done.stdout + done.stderr) == b"", subcommand
-    done = subprocess.run([*command, "peek", path + b"-"], capture_output=True)
+    done = forked.run([*command, "peek", path + b"-"], capture_output=True)
     assert (done.returncode, _control_characters(done.stderr)) == (7, b""), done.stderr
 
 

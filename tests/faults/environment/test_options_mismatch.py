@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 import pickle
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._model.options import Options
 from mpqueue.logging import QueueHandler
@@ -151,7 +151,7 @@ def test_the_command_in_the_warning_applies_the_options(queue_path: Path) -> Non
         mpqueue.Queue(queue_path, **SAFE).close()
     (warning,) = caught
     _, command, fixed = str(warning.message).split("`")
-    subprocess.run([sys.executable, "-m", *shlex.split(command)], check=True)
+    forked.run([sys.executable, "-m", *shlex.split(command)], check=True)
     with mpqueue.Queue(queue_path) as q:
         for name in SAFE:
             assert getattr(q.options, name) == (STORED if name in fixed else SAFE)[name]
@@ -159,7 +159,7 @@ def test_the_command_in_the_warning_applies_the_options(queue_path: Path) -> Non
 
 def test_the_cli_reports_ignored_options_in_one_line(queue_path: Path) -> None:
     command = [sys.executable, "-m", "mpqueue", "init", str(queue_path), "--capacity", "5"]
-    warning, _ = subprocess.run(command, check=True, capture_output=True).stderr.splitlines()
+    warning, _ = forked.run(command, check=True, capture_output=True).stderr.splitlines()
     assert warning.startswith(
         f"mpqueue: warning: {queue_path}: using the stored capacity=100".encode()
     )

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._model import layout
 from mpqueue.cli import main
@@ -144,7 +144,7 @@ def test_exec_does_not_claim_a_move_that_failed(path: Path) -> None:
         q.put(b"bad")
     limit(path, size=0)
     command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--", "false"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = forked.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode == 6
     assert "attempt 1 of 1" in done.stderr
     assert "dead-lettered" not in done.stderr
@@ -238,7 +238,7 @@ def test_exec_uses_the_space_that_it_freed_for_a_dead_letter(path: Path) -> None
         q.put_many([bytes(900_000)] * 6, atomic=False)
     limit(path, size=0)
     command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--"]
-    done = subprocess.run(
+    done = forked.run(
         [*command, "sh", "-c", "test $(wc -c) != 3"], capture_output=True, text=True, timeout=60
     )
     assert "6 done, 1 failed attempt, 1 dead letter" in done.stderr
@@ -252,7 +252,7 @@ def test_until_empty_fails_if_no_remaining_item_can_be_dead_lettered(path: Path)
         q.put_many([b"1", b"65", b"0"])  # One item runs out of attempts, and one is rejected.
     limit(path, size=0)
     command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--"]
-    done = subprocess.run([*command, "sh", "-c", "exit $(cat)"], capture_output=True, timeout=60)
+    done = forked.run([*command, "sh", "-c", "exit $(cat)"], capture_output=True, timeout=60)
     assert done.returncode == 74
     with mpqueue.Queue(path) as q:
         assert len(q) == 2

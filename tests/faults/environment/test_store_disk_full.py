@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue.stores import LmdbStore, RocksdbStore, SqliteStore, StoreQueue
 from rig import small_ext4, tmpfs
@@ -93,7 +93,7 @@ if {crash}:
 q.close()
 store.close()
 """
-    subprocess.run([sys.executable, "-P", "-c", script, disk / "store"], check=True, timeout=60)
+    forked.run([sys.executable, "-P", "-c", script, disk / "store"], check=True, timeout=60)
     fill(disk)
     with opened(kind, disk) as q:
         assert len(q) == 60

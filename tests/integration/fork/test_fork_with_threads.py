@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from instruments import size
 from scripts import Script
 
 
@@ -97,7 +98,7 @@ def test_fork_while_threads_are_busy(run_script: Script, durability: str) -> Non
                 del q, c  # Let the garbage collector close the unused handles.
                 gc.collect()
         try:
-            for number in range(100):
+            for number in range(int(sys.argv[3])):
                 work.run("os", 2, child)
         finally:
             stop.set()
@@ -111,6 +112,7 @@ def test_fork_while_threads_are_busy(run_script: Script, durability: str) -> Non
         q.close()
         """,
         durability,
+        size(30, full=100),
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from brokers import BROKERS, Broker
 from databases import absent
@@ -56,7 +57,7 @@ def forward(spool: Path) -> Iterator[Forward]:
         command = [sys.executable, "-P", *program, "forward", path, url]
         command += ["--wait", "60s", *arguments]
         started.append(
-            subprocess.Popen(list(map(str, command)), stderr=subprocess.PIPE, text=True, **options)
+            forked.Popen(list(map(str, command)), stderr=subprocess.PIPE, text=True, **options)
         )
         return started[-1]
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from brokers import BROKERS, Broker, Postgres
 from conftest import OpenQueue
@@ -78,13 +79,15 @@ def test_random_kills_cause_no_loss_duplication_or_reordering(
             client.execute("ALTER SYSTEM SET fsync = off")
         arguments.append("--allow-weak")
     producers = [
-        subprocess.Popen(
+        forked.Popen(
             [sys.executable, "-P", "-c", PRODUCER, str(spool), name], stdout=subprocess.PIPE
         )
         for name in "ab"
     ]
     command = [sys.executable, "-P", "-c", SUPERVISOR, spool, broker.url, *arguments]
-    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
+    with forked.Popen(
+        command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as supervisor:
 
         def start() -> int:
             supervisor.stdin.write(b"\n")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 
 
@@ -152,7 +152,7 @@ def test_drained_ring_accepts_puts_again(tmp_path: Path, durability: str, end: s
         with pytest.raises(mpqueue.Full):
             while True:
                 q.put_many([b"z" * 1000] * 20, block=False)
-        subprocess.run([sys.executable, "-P", "-c", DRAIN, path, end], check=end == "close")
+        forked.run([sys.executable, "-P", "-c", DRAIN, path, end], check=end == "close")
         assert len(q) == 0
         if end == "close":
             q.put_many([b"z" * 1000] * 20, block=False)
@@ -174,7 +174,7 @@ os.kill(os.getpid(), 9)
     path = tmp_path / "spool"
     with mpqueue.Queue(path) as q:
         q.put_many([b"x"] * 5)
-        subprocess.run([sys.executable, "-P", "-c", kill, path])
+        forked.run([sys.executable, "-P", "-c", kill, path])
         now = q.stats()
         assert (now.reserved_items, now.reserved_bytes, now.ready_items) == (0, 0, 5)
         assert (now.read_seq, now.consumer_attached) == (1, False)

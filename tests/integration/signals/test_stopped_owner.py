@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._model import layout
@@ -47,7 +48,7 @@ sys.stdin.read()
 
 
 def _start(code: str, *arguments: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
+    return forked.Popen(
         [sys.executable, "-P", "-c", code, *arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 
@@ -96,7 +97,7 @@ class Victim:
     """A process that makes one blocking call and then stays alive until the test ends it."""
 
     def __init__(self, path: str, call: str, handler: str) -> None:
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [sys.executable, "-P", "-c", textwrap.dedent(_VICTIM), path, call, handler],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -291,8 +292,8 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [name])  # Interpreter shutdown resets 
 q.close()
 """
     command = [sys.executable, "-P", "-W", "ignore::RuntimeWarning", "-c", code, q.path, number]
-    producers = [subprocess.Popen([*command, name], stdout=subprocess.PIPE) for name in "pq"]
-    consumer = subprocess.Popen([*command, "consumer"], stdout=subprocess.PIPE)
+    producers = [forked.Popen([*command, name], stdout=subprocess.PIPE) for name in "pq"]
+    consumer = forked.Popen([*command, "consumer"], stdout=subprocess.PIPE)
     workers = [*producers, consumer]
     for worker in workers:
         assert worker.stdout is not None

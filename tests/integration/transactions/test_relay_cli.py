@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend
@@ -24,7 +25,7 @@ def q(open_queue: OpenQueue) -> mpqueue.Queue:
 
 
 def _relay(*arguments: object) -> tuple[int, str, str]:
-    done = subprocess.run([*CLI, *map(str, arguments)], capture_output=True, text=True)
+    done = forked.run([*CLI, *map(str, arguments)], capture_output=True, text=True)
     return done.returncode, done.stdout, done.stderr
 
 

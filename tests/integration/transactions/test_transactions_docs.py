@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from databases import Backend
 from mpqueue import inbox, outbox, pipeline
@@ -81,7 +81,7 @@ def test_shell_example_works(namespace: dict[str, Any], tmp_path: Path) -> None:
         if "--postgres" not in line:
             arguments = line.split()[1:] + (["--until-empty"] if "relay" in line else [])
             command = [sys.executable, "-P", "-m", "mpqueue", *arguments]
-            subprocess.run(command, check=True, cwd=tmp_path, env=dict(os.environ))
+            forked.run(command, check=True, cwd=tmp_path, env=dict(os.environ))
     assert _bodies(namespace["spool"])[-1] == b"figs"
 
 

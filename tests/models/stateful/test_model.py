@@ -31,12 +31,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule, run_state_machine_as_test
 
 import mpqueue
+from instruments import size
 from machine import FEW, MANY, Machine
 from model import GAP, IN_FLIGHT, READY
 from mpqueue._core import semaphore
 from peer import body_of
 
-SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", "30"))
+SECONDS = float(os.environ.get("MPQ_MODEL_SECONDS", size(12, full=30)))
 EXAMPLES, STEPS = 8, 45  # per round
 
 

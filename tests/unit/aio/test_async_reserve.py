@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.aio import AsyncConsumer, AsyncQueue
@@ -182,7 +183,7 @@ def test_a_thousand_tasks_consume_items_from_other_processes(open_queue: OpenQue
     names, each = ("p", "q", "r"), 3000
     q = open_queue(durability="none")
     command = [sys.executable, "-P", "-c", _PRODUCER, q.path]
-    producers = [subprocess.Popen([*command, name, str(each)]) for name in names]
+    producers = [forked.Popen([*command, name, str(each)]) for name in names]
 
     async def main() -> None:
         got: list[bytes] = []
@@ -233,7 +234,7 @@ def test_no_wakeup_is_lost(open_queue: OpenQueue, durability: str, seed: int) ->
     """Each put races with rearming the notification fd. A lost wakeup hangs both processes."""
     rounds = 5000 if durability == "none" else 1000
     q = open_queue(durability=durability)
-    producer = subprocess.Popen(
+    producer = forked.Popen(
         [sys.executable, "-P", "-c", _ONE_BY_ONE, q.path, str(seed), str(rounds)],
         stdin=subprocess.PIPE,
     )
@@ -288,7 +289,7 @@ def test_waiting_tasks_use_almost_no_cpu(open_queue: OpenQueue) -> None:
         async with AsyncQueue(open_queue()) as aq, aq.consumer() as c:
             tasks = [asyncio.create_task(c.reserve()) for _ in range(100)]
             await asyncio.sleep(0)
-            with subprocess.Popen([sys.executable, "-P", "-c", code, q.path]) as other:
+            with forked.Popen([sys.executable, "-P", "-c", code, q.path]) as other:
                 cpu, began = time.process_time(), time.monotonic()
                 results = await asyncio.gather(*tasks, return_exceptions=True)
                 share = (time.process_time() - cpu) / (time.monotonic() - began)
@@ -442,7 +443,7 @@ def test_ctrl_c_ends_a_reserve(open_queue: OpenQueue) -> None:
     """
     q = open_queue()
     command = [sys.executable, "-P", "-W", "error", "-c", textwrap.dedent(code), q.path]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
+    with forked.Popen(command, stdout=subprocess.PIPE, text=True) as victim:
         assert victim.stdout is not None
         assert victim.stdout.readline() == "waits\n"
         victim.send_signal(signal.SIGINT)

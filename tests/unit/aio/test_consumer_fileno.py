@@ -10,7 +10,6 @@ import gc
 import os
 import select
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
 
@@ -285,7 +285,7 @@ def test_idle_fd_uses_almost_no_cpu(open_queue: OpenQueue) -> None:
     with q.consumer() as c:
         c.fileno()
         assert c.reserve(0) is None
-        with subprocess.Popen([sys.executable, "-P", "-c", code, q.path]) as other:
+        with forked.Popen([sys.executable, "-P", "-c", code, q.path]) as other:
             cpu, began = time.process_time(), time.monotonic()
             item = take(c)
             share = (time.process_time() - cpu) / (time.monotonic() - began)

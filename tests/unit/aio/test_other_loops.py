@@ -12,6 +12,7 @@ import sys
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue.aio import AsyncQueue
@@ -29,7 +30,7 @@ for number in range(int(sys.argv[2])):
 
 
 def one_by_one(q: mpqueue.Queue) -> subprocess.Popen[bytes]:
-    return subprocess.Popen([sys.executable, "-P", "-c", _ONE_BY_ONE, q.path, str(ROUNDS)])
+    return forked.Popen([sys.executable, "-P", "-c", _ONE_BY_ONE, q.path, str(ROUNDS)])
 
 
 def test_selectors(open_queue: OpenQueue) -> None:

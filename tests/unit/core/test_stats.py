@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
 from mpqueue._core import semaphore
@@ -388,7 +389,7 @@ while True:
 
 
 def _start(code: str, path: str) -> subprocess.Popen[str]:
-    process = subprocess.Popen(
+    process = forked.Popen(
         [sys.executable, "-P", "-c", code, path], stdout=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
@@ -604,7 +605,7 @@ def test_recovery_with_torn_items_is_logged_once(
         os.kill(os.getpid(), signal.SIGKILL)
     """
     command = [sys.executable, "-P", "-c", textwrap.dedent(code), spool]
-    assert subprocess.run(command).returncode == -signal.SIGKILL
+    assert forked.run(command).returncode == -signal.SIGKILL
     (segment,) = (path for path in spool.iterdir() if b"torn away" in path.read_bytes())
     with open(segment, "r+b") as file:
         file.seek(segment.read_bytes().index(b"torn away"))

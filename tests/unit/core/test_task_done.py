@@ -11,7 +11,6 @@ import math
 import os
 import pickle
 import random
-import subprocess
 import sys
 import threading
 import weakref
@@ -24,6 +23,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core import tasks as _tasks
@@ -279,7 +279,7 @@ def test_a_single_thread_does_not_wait_for_its_own_ack(open_queue: OpenQueue) ->
     q.put_many(jobs(2))
     code = "q.task_done(q.get()); q.put(b''); q.get(); q.get(); q.get()"
     command = [sys.executable, "-c", f"import mpqueue; q = mpqueue.Queue({q.path!r}); {code}"]
-    result = subprocess.run(command, capture_output=True, timeout=60, check=False)
+    result = forked.run(command, capture_output=True, timeout=60, check=False)
     assert b"UnfinishedTasks" in result.stderr
 
 
@@ -613,7 +613,7 @@ def test_an_unacked_sentinel_is_reported_once(open_queue: OpenQueue, queue: str,
     code = "import sys; from mpqueue import Queue; from mpqueue.stores import *; "
     code += f"q = {queue}; q.put(b'stop'); q.get(); {end}"
     command = [sys.executable, "-c", code, open_queue().path]
-    errors = subprocess.run(command, capture_output=True, timeout=60, check=True).stderr
+    errors = forked.run(command, capture_output=True, timeout=60, check=True).stderr
     assert errors.count(b"Warning") == errors.count(b"including a sentinel") == 1
     assert b"Error" not in errors
 

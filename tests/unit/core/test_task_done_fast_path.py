@@ -21,6 +21,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from instruments import size
 from mpqueue._core.stdlib_compat import StdlibMixin
 from mpqueue._core.tasks import Tasks
 
@@ -180,7 +181,9 @@ def _run(q: mpqueue.Queue[Any], threads: list[ThreadPoolExecutor], seed: int) ->
 
 
 @pytest.mark.parametrize("codec", [None, "json"])
-@pytest.mark.parametrize("count", [2 * len(STEPS), pytest.param(600, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(
+    "count", [2 * len(STEPS), pytest.param(size(200, full=600), marks=pytest.mark.exhaustive)]
+)
 def test_both_paths_agree(tmp_path: Path, codec: str | None, count: int) -> None:
     options: Any = {"durability": "none", "segment_size": 1 << 16, "codec": codec, "backoff": ()}
     with (

@@ -10,12 +10,12 @@ import logging
 import os
 import shutil
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.reader import verify
@@ -70,7 +70,7 @@ def test_item_that_kills_its_consumer_is_dead_lettered_after_max_attempts(spool:
     script = "\n".join(line[8:] for line in script.splitlines())
     seen = []
     for _ in range(attempts + 1):
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, "-P", "-c", script, spool], capture_output=True, text=True
         )
         seen.append((done.stdout.split("\n")[0], done.returncode))
@@ -326,7 +326,7 @@ while batch := c.reserve_buffer(10, timeout=0):
 
 def run_consumer(spool: Path, loop: str) -> None:
     script = f"import mpqueue, sys\nq = mpqueue.Queue(sys.argv[1])\n{loop}"
-    subprocess.run([sys.executable, "-P", "-c", script, spool], capture_output=True, timeout=60)
+    forked.run([sys.executable, "-P", "-c", script, spool], capture_output=True, timeout=60)
 
 
 @pytest.mark.parametrize("style", BATCH_CONSUMERS)

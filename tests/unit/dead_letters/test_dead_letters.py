@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._core.dead_letters import DeadLetter, parked
@@ -205,7 +206,7 @@ def test_another_process_can_redrive_while_a_consumer_is_open(open_queue: OpenQu
     with q.consumer() as c:
         q.put(b"other")
         c.reserve(0).dead_letter()  # The consumer keeps the dead-letter queue open from here on.
-        done = subprocess.run(
+        done = forked.run(
             [sys.executable, "-P", "-c", script, q.path], capture_output=True, text=True, check=True
         )
         assert done.stdout == "2\n"

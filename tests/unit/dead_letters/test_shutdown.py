@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -154,7 +154,7 @@ def test_program_that_exits_in_the_middle_of_a_batch(
 ) -> None:
     q = open_queue(max_attempts=1)
     q.put_many([b"%d" % number for number in range(100)])
-    done = subprocess.run([sys.executable, "-P", "-c", WORKER, q.path, action], capture_output=True)
+    done = forked.run([sys.executable, "-P", "-c", WORKER, q.path, action], capture_output=True)
     assert done.returncode == status, done.stderr
     with q.consumer() as c:
         assert [item.attempts for item in c.drain(ack="on_read")] == [1] * (90 - len(dead))
@@ -166,6 +166,6 @@ def test_ctrl_c_costs_no_attempt_if_the_handle_is_never_closed(spool: Path) -> N
         q.put(b"job")
         script = "import mpqueue, sys; q = mpqueue.Queue(sys.argv[1]); q.get(); "
         script += "raise KeyboardInterrupt"
-        subprocess.run([sys.executable, "-P", "-c", script, spool], capture_output=True)
+        forked.run([sys.executable, "-P", "-c", script, spool], capture_output=True)
         with q.consumer() as c, c.reserve() as item:
             assert (item.attempts, q.stats().items_delivered) == (1, 2)

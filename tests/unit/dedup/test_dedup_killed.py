@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._model import layout
 
@@ -45,7 +46,7 @@ def test_each_key_is_enqueued_exactly_once(spool: Path, durability: str, seed: i
     reported: dict[tuple[str, int], list[int]] = {}
 
     def start(name: str) -> subprocess.Popen[str]:
-        return subprocess.Popen(
+        return forked.Popen(
             [sys.executable, "-P", "-c", CHILD, str(spool), name, str(ITEMS)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

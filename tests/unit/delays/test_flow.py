@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 
 MIB = 1 << 20
@@ -121,7 +122,7 @@ def test_due_items_count_as_ready(spool: Path, consumer: str) -> None:
         process = None
         if consumer in ("elsewhere", "killed"):
             command = [sys.executable, "-P", "-c", OTHER_CONSUMER, str(spool)]
-            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            process = forked.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             stack.enter_context(process)
             wait_until(lambda: q.stats().consumer_attached)
         q.put_many([b"hour"] * 2, delay=HOUR)
@@ -194,7 +195,7 @@ with mpqueue.Queue(sys.argv[1]).consumer() as c:
     while c.take().body != b"stop":
         pass
 """
-    with subprocess.Popen([sys.executable, "-P", "-c", script, small.path]) as process:
+    with forked.Popen([sys.executable, "-P", "-c", script, small.path]) as process:
         try:
             for _ in range(2 * ring_bytes(small) // 200_000):
                 small.put(b"later", delay=HOUR, timeout=10)

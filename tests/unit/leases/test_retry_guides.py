@@ -6,11 +6,12 @@ Each Python code block runs in its own directory, with warnings treated as error
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import forked
 
 DOCS = Path(__file__).resolve().parents[3] / "docs/howto"
 PAGES = ("leases.md", "dead_letters.md", "delays.md")
@@ -25,7 +26,7 @@ BLOCKS = [
 
 @pytest.mark.parametrize("block", BLOCKS)
 def test_an_example_runs(block: str, tmp_path: Path) -> None:
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-P", "-W", "error", "-c", block],
         cwd=tmp_path,
         capture_output=True,

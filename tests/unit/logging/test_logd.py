@@ -25,6 +25,7 @@ from unittest import mock
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, roll_back
 from mpqueue.cli import main
@@ -77,7 +78,7 @@ class Producer:
     def start(self) -> None:
         words = (self._ledger(), self.number, len(self.runs), self._lines - self.done())
         command = [sys.executable, "-P", "-c", PRODUCER, self._queue, *words]
-        self.process = subprocess.Popen(list(map(str, command)), stderr=subprocess.PIPE)
+        self.process = forked.Popen(list(map(str, command)), stderr=subprocess.PIPE)
 
     def _ledger(self) -> Path:
         return self._directory / f"{self.number}-{len(self.runs)}"

@@ -24,6 +24,7 @@ from prometheus_client.openmetrics.parser import (
 )
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from forked_cli import run_cli
@@ -53,7 +54,7 @@ class Listener:
     """A running `mpqueue metrics --listen` process."""
 
     def __init__(self, *words: object) -> None:
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [*MPQUEUE, *map(str, words)],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -326,7 +327,7 @@ while True:
 
     for _ in range(3):
         children = [
-            subprocess.Popen(
+            forked.Popen(
                 [sys.executable, "-P", "-c", script, str(spool), str(number)],
                 stdout=subprocess.PIPE,
             )

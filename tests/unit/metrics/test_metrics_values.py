@@ -24,6 +24,7 @@ from prometheus_client.openmetrics.parser import (
 )
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import metrics, reader
@@ -426,11 +427,11 @@ def test_read_permission_is_sufficient(open_queue: OpenQueue, spool: Path) -> No
     for parent in (spool, *spool.parents[:4]):
         if parent != Path("/tmp"):
             parent.chmod(parent.stat().st_mode | 0o055)
-    hidden = scraped(subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout)
+    hidden = scraped(forked.run(command, stdout=subprocess.PIPE, text=True).stdout)
     assert hidden["mpqueue_up", (("queue", str(spool)),)] == 0
     for file in spool.iterdir():
         file.chmod(0o644)
-    shown = scraped(subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout)
+    shown = scraped(forked.run(command, stdout=subprocess.PIPE, text=True).stdout)
     close_to(shown, expected(q.stats(), str(spool)))
 
 

@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue.cli import main
@@ -33,7 +34,7 @@ ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
 def once(*words: object, code: int = 0) -> dict[str, Any]:
-    done = subprocess.run(
+    done = forked.run(
         [*MPQUEUE, "--once", "--json", "--interval", "1ms", *map(str, words)], capture_output=True
     )
     assert (done.returncode, done.stderr) == (code, b"")
@@ -227,7 +228,7 @@ def test_top_and_stats_show_delayed_items_and_current_dead_letters(
 
 def test_reports_repeat_on_a_pipe(open_queue: OpenQueue, spool: Path) -> None:
     open_queue().put(b"x")
-    with subprocess.Popen(
+    with forked.Popen(
         [*MPQUEUE, spool, "--interval", "1ms"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
         assert process.stdout is not None
@@ -247,7 +248,7 @@ def test_reports_repeat_on_a_pipe(open_queue: OpenQueue, spool: Path) -> None:
 def test_invalid_arguments_are_rejected(words: list[str]) -> None:
     env = {k: v for k, v in os.environ.items() if not k.startswith("MPQUEUE_")}
     paths = ["spool"] if words else []
-    done = subprocess.run([*MPQUEUE, *paths, *words], capture_output=True, env=env)
+    done = forked.run([*MPQUEUE, *paths, *words], capture_output=True, env=env)
     assert done.returncode == exit_codes.USAGE
 
 
@@ -274,7 +275,7 @@ class Terminal:
         self.resize(columns, rows)
         self.mode = termios.tcgetattr(self.slave)
         self.seen = b""
-        self.process = subprocess.Popen(
+        self.process = forked.Popen(
             [*MPQUEUE, spool, *(["--interval", "1h"] if kind == "xterm" else ["--once"])],
             stdin=self.slave,
             stdout=self.slave,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import socket
 import subprocess
 import sys
@@ -14,11 +13,8 @@ from typing import Any
 
 import pytest
 
+import forked
 import mpqueue
-
-
-def _reset() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # A shell ignores it in background jobs.
 
 
 class Rig:
@@ -52,7 +48,9 @@ class Rig:
     def start_python(self, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         options = {"stderr": subprocess.PIPE, "text": True, "cwd": Path(__file__).parent, **options}
         process = self.stack.enter_context(
-            subprocess.Popen([sys.executable, "-B", *arguments], preexec_fn=_reset, **options)
+            forked.Popen(
+                [sys.executable, "-B", *arguments], preexec_fn=forked.reset_signals, **options
+            )
         )
         self.stack.callback(process.kill)
         return process

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 import mpqueue
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
@@ -144,7 +145,7 @@ def test_active_queue_is_never_reported_as_corrupt(tmp_path: Path) -> None:
         "    c.ack_many(c.reserve_many(60, timeout=0))\n"
     )
     mpqueue.Queue(path, **SMALL).close()
-    busy = subprocess.Popen([sys.executable, "-P", "-c", code, str(path)], stdout=subprocess.PIPE)
+    busy = forked.Popen([sys.executable, "-P", "-c", code, str(path)], stdout=subprocess.PIPE)
     assert busy.stdout is not None
     try:
         assert busy.stdout.readline() == b"1\n"

@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
+from instruments import size
 from mpqueue._core import semaphore
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
@@ -121,7 +122,7 @@ def drain(path: Path) -> tuple[list[tuple[int, bytes]], int]:
 
 @pytest.mark.exhaustive
 @settings(
-    max_examples=100,
+    max_examples=size(50, full=100),
     print_blob=True,
     deadline=None,
     phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),

@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
+from instruments import size
 from mpqueue._core import semaphore
 from mpqueue._model import layout
 from mpqueue.reader import inspect, verify
@@ -190,7 +191,7 @@ def check(
 
 @pytest.mark.exhaustive
 @settings(
-    max_examples=100,
+    max_examples=size(50, full=100),
     print_blob=True,
     deadline=None,
     phases=(Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink),

@@ -16,6 +16,7 @@ from unittest import mock
 
 import pytest
 
+import forked
 import mpqueue
 from conftest import OpenQueue, RunPython
 from faulty import FaultyStore
@@ -86,7 +87,7 @@ def test_killed_process_loses_no_data_and_releases_the_lock(kind: str, tmp_path:
     """
     path, name = tmp_path / "store", ON_DISK[kind].__name__
     command = [sys.executable, "-P", "-c", "if 1:" + code, name, str(path)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+    with forked.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         assert child.stdout.readline() == b"ready\n"
         with pytest.raises(mpqueue.QueueInUse):
