@@ -11,7 +11,7 @@ from typing_extensions import Buffer, TypeVar
 import mpqueue
 from mpqueue import _native
 from mpqueue._core.stdlib_compat import check_delay
-from mpqueue._util.uncommitted import record_put
+from mpqueue._util.uncommitted import record_append
 from mpqueue.exceptions import Closed, Full, LockTimeout, NoSpace, Sealed, TooLarge
 
 T = TypeVar("T", default=bytes)
@@ -80,7 +80,7 @@ class Batch(Generic[T]):
             self._queue._check_key(key)
         check_delay(delay)
         self._entries.append((body, key, delay))
-        record_put(self._entries)
+        record_append(self._entries)
 
     def commit(self) -> range | list[int]:
         """Put the appended items atomically, and empty the batch so that it can be reused.

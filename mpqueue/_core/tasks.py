@@ -31,7 +31,7 @@ from threading import get_ident
 from traceback import walk_stack
 from types import CodeType
 from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
@@ -193,6 +193,8 @@ class Tasks(FastTasks):
         self._workers: dict[int, int] = {}
         # For each thread, the value of uncommitted.puts_started() at its last get().
         self._puts_started: dict[int, int] = {}
+        # The items that each asyncio task received by awaiting get() in a thread, with that value.
+        self._task_items: WeakKeyDictionary[Any, dict[Any, int]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
@@ -284,8 +286,15 @@ class Tasks(FastTasks):
             found.count(+1)
         self._flow.record_get(stack.frames)
         self._last_caller = stack.caller
+        if stack.task:
+            items = self._unsettled_items(stack.task)
+            self._task_items[stack.task] = items | {item: uncommitted.puts_started()}
         self._track(item)
         return value
+
+    def _unsettled_items(self, task: Any) -> dict[Any, int]:
+        items = self._task_items.get(task, {}) if task else {}
+        return {item: puts for item, puts in items.items() if not item.settled}
 
     def _track(self, item: Any) -> None:
         """Record that get() is returning an item to this thread. fast_tasks.c also calls this.
@@ -328,7 +337,7 @@ class Tasks(FastTasks):
         # Do not use the fast path if an executor's thread calls task_done() for a coroutine, unless
         # the same function also called get(). The next such call may be for a coroutine that has
         # failed, which only the Python code can detect.
-        if self._interrupted or (stack.awaited and getter is not finisher):
+        if self._interrupted or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
             seen = self._this_thread.interrupts or 0
@@ -442,6 +451,11 @@ class Tasks(FastTasks):
         caught_ctrl_c = not found and self._this_thread.interrupts not in (None, interrupts())
         if caught_ctrl_c or verdict is Verdict.INTERRUPTED:
             found = unwinding.interruption()
+        if self._task_items and found is None:
+            items_of_task = self._unsettled_items(stack.task or call_stack.calling_task())
+            for item, puts in items_of_task.items() if len(items_of_task) == 1 else ():
+                if value is ... or value is item.value:
+                    uncommitted.refuse_uncommitted(puts)
         with self._lock:
             self._merge_fast_path()
             sole, thread = self._sole, get_ident()

@@ -74,6 +74,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
             return
         files = output.OpenFiles(inherited)
         stray_errors.install()
+        stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
         _flush_stdout()
         end.end_output()
         end.send(Report("ready"))
@@ -118,10 +119,10 @@ def _run_jobs(
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
+            stray_errors.collect_kept_tasks()
             if stray_errors.errors:
                 raise stray_errors.errors[0]
-            if uncommitted.puts_started() != before:
-                uncommitted.refuse_uncommitted(before)
+            uncommitted.refuse_uncommitted(before)
             files.flush()
             # Searching the heap for compressed files is slow, so search only after the first job or
             # after a job that left a file open.
@@ -131,6 +132,7 @@ def _run_jobs(
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
+            stray_errors.collect_kept_tasks()
             _flush_stdout()
             end.end_output()
             end.send(_report(position, error))

@@ -44,8 +44,27 @@ def install() -> None:
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     """Collect an error of the worker's own event loop, even if logging is disabled."""
-    _collect(context.get("message"), context.get("exception"))
+    count = len(errors)
     loop.default_exception_handler(context)
+    del errors[count:]
+    # A job examines its own tasks in this loop, so a task that is freed here is not one of them.
+    if not hasattr(context.get("future"), "get_coro"):
+        _collect(context.get("message"), context.get("exception"))
+
+
+def collect_kept_tasks() -> None:
+    """Report the unretrieved exceptions of the tasks whose event loop has been closed.
+
+    asyncio would report them only when the tasks are freed, which can be during another job.
+    """
+    module = sys.modules.get("asyncio.tasks")
+    # asyncio.all_tasks() omits the tasks that are done.
+    tasks = getattr(module, "_all_tasks", None) or getattr(module, "_scheduled_tasks", None)
+    for reference in tasks.data.copy() if tasks else ():
+        if (task := reference()) and task._log_traceback and task.get_loop().is_closed():
+            message, error = "Task exception was never retrieved", task.exception()
+            _collect(message, error)
+            task.get_loop().default_exception_handler({"message": message, "exception": error})
 
 
 def _on_log_record(record: logging.LogRecord) -> bool:

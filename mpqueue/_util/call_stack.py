@@ -11,6 +11,7 @@ import gc
 import sys
 import threading
 import time
+import weakref
 from dataclasses import dataclass
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
@@ -18,6 +19,7 @@ from typing import Any
 # The packages that can run unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "uvloop"}
 _SUSPEND_SECONDS = 1.0  # The longest wait for a task to suspend after it has submitted a call.
+_last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
 
 
 @dataclass(slots=True)
@@ -25,8 +27,8 @@ class Stack:
     """The callers of a function."""
 
     frames: list[FrameType]  # Innermost first, including the frames of awaiting coroutines.
-    awaited: bool  # Whether a coroutine in another thread is waiting for this thread.
-    error: BaseException | None  # The exception that such a coroutine is handling.
+    task: Any  # The asyncio task in another thread that is waiting for this thread, or None.
+    error: BaseException | None  # The exception that the task is handling.
 
     @property
     def caller(self) -> CodeType | None:
@@ -50,9 +52,11 @@ def capture(depth: int) -> Stack:
     # In an executor's thread, the fifth frame from the outermost one is _WorkItem.run(), which
     # calls the submitted function.
     if len(frames) < 5 or frames[-5].f_code.co_qualname != "_WorkItem.run":
-        return Stack(frames, False, None)
+        return Stack(frames, None, None)
     future = frames[-5].f_locals["self"].future
     task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
+    if task is not None:
+        _last_call.references = weakref.ref(future), weakref.ref(task)
     link, error, end = task and task.get_coro(), None, len(frames)
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
@@ -71,7 +75,7 @@ def capture(depth: int) -> Stack:
             frames.insert(end, frame)
     # Store the task's exception state on the first call and reuse it afterward, because a later
     # failure of the task does not interrupt the work in this thread.
-    return Stack(frames, task is not None, vars(future).setdefault("_mpqueue_error", error))
+    return Stack(frames, task, vars(future).setdefault("_mpqueue_error", error))
 
 
 def is_application(frame: FrameType) -> bool:
@@ -83,6 +87,19 @@ def running_loop() -> Any:
     """Return the event loop that is running in this thread, or None, without importing asyncio."""
     asyncio: Any = sys.modules.get("asyncio")
     return asyncio._get_running_loop() if asyncio and hasattr(asyncio, "current_task") else None
+
+
+def calling_task() -> Any:
+    """Return the asyncio task that runs in this thread or awaits it in to_thread(), or None."""
+    if loop := running_loop():
+        return sys.modules["asyncio"].current_task(loop)
+    if not threading.current_thread().name.startswith("asyncio_"):
+        return None
+    # capture() is slow, so reuse its result for as long as the executor runs the same call.
+    future, task = getattr(_last_call, "references", (None, None))
+    if future and (running := future()) and not running.done():
+        return task()
+    return capture(0).task
 
 
 def task_cancellations() -> int:

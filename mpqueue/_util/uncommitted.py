@@ -1,83 +1,106 @@
 """Refuse to ack an item while a put that its processing started is unfinished.
 
-A put is unfinished if it is in a batch that was not committed, or if it is a coroutine that has not
-ended. If the ack came first, a crash or a later exception would leave the work in neither queue.
+A put is unfinished if it is in a batch that was not committed, or if it is a coroutine whose
+outcome the application has not received. If the ack came first, a crash or a later exception would
+leave the work in neither queue.
 
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
-`refuse_uncommitted()` before the ack. Only the puts of the calling thread or asyncio task count.
+`refuse_uncommitted()` before the ack. Only the caller's own puts count. The caller is the asyncio
+task that runs the code or awaits it in `asyncio.to_thread()`, or else the thread.
 """
 
 from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Coroutine, Sized
+import weakref
+from collections.abc import Callable
 from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, TypeVar, cast
 
 from mpqueue._native import count_put
 from mpqueue._native import puts_started as puts_started
+from mpqueue._util import call_stack
 from mpqueue.exceptions import UnsettledItem
 
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
+F = TypeVar("F", bound=Callable[..., Any])
 
 _PRUNE_MIN = 16
+_KEEP_SECONDS = 10.0
+
+_UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
+_NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Await the put"
+_FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"
 
 
-class _Puts(dict[int, tuple[int, Sized]]):
-    """The number and `pending` object of each put, oldest first and keyed by id(pending)."""
+class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
+    """The puts of one caller, oldest first.
 
-    # Identifies the task or thread that owns this object. A new task inherits the object from its
-    # creator, and must not use it.
-    owner = 0
+    Each has a number, a function that tells whether it is unfinished, and a cause with its remedy.
+    """
+
     prune_at = _PRUNE_MIN
 
-
-_puts: ContextVar[_Puts | None] = ContextVar("mpqueue_puts", default=None)
-
-
-def _owner() -> int:
-    """Return a number that identifies the current asyncio task, or else the current thread."""
-    asyncio: Any = sys.modules.get("asyncio")
-    try:
-        task = asyncio and asyncio._get_running_loop() and asyncio.current_task()
-    except AttributeError:  # Another thread is still importing asyncio.
-        task = None
-    return id(task) if task else get_ident()
+    def prune(self) -> None:
+        """Forget the finished puts."""
+        for key, (_, is_unfinished, _) in list(self.items()):
+            if not is_unfinished():
+                self.pop(key, None)
+        self.prune_at = 2 * len(self) + _PRUNE_MIN
 
 
-def record_put(pending: Sized) -> None:
-    """Record a put, which is unfinished for as long as `pending` is not empty."""
-    puts, owner = _puts.get(), _owner()
-    if puts is None or puts.owner != owner:
-        _puts.set(puts := _Puts())
-        puts.owner = owner
-    elif len(puts) >= puts.prune_at:
-        for key, (_, earlier) in list(puts.items()):
-            if not earlier:
-                del puts[key]
-        puts.prune_at = 2 * len(puts) + _PRUNE_MIN
-    puts.pop(key := id(pending), None)
-    puts[key] = count_put(), pending
+# The thread's ID is stored too, because a thread can run in a copy of another thread's context.
+_thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
+
+
+def _own_puts() -> _Puts:
+    if "asyncio" in sys.modules and (task := call_stack.calling_task()):
+        if (puts := getattr(task, "_mpqueue_puts", None)) is None:
+            puts = task._mpqueue_puts = _Puts()
+        return puts
+    if (own := _thread_puts.get()) is None or own[0] != get_ident():
+        _thread_puts.set(own := (get_ident(), _Puts()))
+    return own[1]
+
+
+def record_append(entries: list[Any]) -> None:
+    """Record an append to a batch, which is unfinished for as long as `entries` is not empty."""
+    puts = _own_puts()
+    if puts.pop(key := id(entries), None) is None and len(puts) >= puts.prune_at:
+        puts.prune()
+    puts[key] = count_put(), entries.__len__, _UNCOMMITTED
 
 
 def recorded(function: F) -> F:
-    """Make a call of the coroutine function count as an unfinished put until the coroutine ends."""
+    """Make a call of the coroutine function count as a put until its outcome is received."""
     import asyncio
     import inspect
 
     @functools.wraps(function)
-    async def run(pending: list[None], args: Any, options: Any) -> Any:
+    async def run(puts: _Puts, number: int, args: Any, options: Any) -> Any:
         try:
             return await function(*args, **options)
+        except Exception:
+            # If the put is a task of its own, the application may never retrieve the exception.
+            task: Any = asyncio.current_task()
+            if task and getattr(task.get_coro(), "cr_code", None) is sys._getframe().f_code:
+                if len(puts) >= puts.prune_at:
+                    puts.prune()
+                failed = weakref.ref(task)
+                puts[-number] = number, lambda: getattr(failed(), "_log_traceback", 0), _FAILED
+                task.add_done_callback(_keep)
+            del task  # The traceback refers to this frame, so the variable would form a cycle.
+            raise
         finally:
-            pending.clear()
+            if puts[-number][2] is _NOT_AWAITED:
+                del puts[-number]
 
     @functools.wraps(function)
     def start(*args: Any, **options: Any) -> Any:
-        record_put(pending := [None])
-        return run(pending, args, options)
+        puts, number = _own_puts(), count_put()
+        puts[-number] = number, object, _NOT_AWAITED  # A negative key cannot be an id().
+        return run(puts, number, args, options)
 
     # Libraries such as unittest.mock must still recognize a coroutine function.
     if sys.version_info >= (3, 12):
@@ -87,18 +110,21 @@ def recorded(function: F) -> F:
     return cast(F, start)
 
 
+def _keep(task: Any, seconds: float = 0.01) -> None:
+    """Keep a failed task alive, but not forever, because asyncio logs it only when it is freed."""
+    if task._log_traceback and seconds < _KEEP_SECONDS:
+        task.get_loop().call_later(seconds, _keep, task, 2 * seconds)
+
+
 def refuse_uncommitted(before: int) -> None:
     """Raise UnsettledItem if the caller has an unfinished put with a number above `before`."""
-    puts = _puts.get()
-    if puts is None or puts.owner != _owner():
+    if puts_started() == before:
         return
-    for number, pending in reversed(puts.values()):
+    for number, is_unfinished, (cause, remedy) in reversed(list(_own_puts().values())):
         if number <= before:
             return
-        if pending:
+        if is_unfinished():
             raise UnsettledItem(
-                "the code that processed the item appended to a batch that is not committed, or "
-                "called AsyncQueue.put() or put_many() without awaiting it, so an ack could lose "
-                "the work. Nothing was acked. Commit the batch or await the put before the item "
-                "is acked"
+                f"the code that processed the item {cause}, so an ack could lose the work. Nothing "
+                f"was acked. {remedy} before the item is acked"
             )

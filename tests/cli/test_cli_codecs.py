@@ -94,3 +94,32 @@ def test_a_pipe_moves_items_only_to_the_same_codec(
             monkeypatch.setattr(sys, "stdin", get.stdout)
             code = main(["put", str(b.path), form])
         assert (code, values(b), len(a)) == (0 if moved else 2, moved, 2 - len(moved))
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "codec"),
+    [("export", "import", "msgpack"), ("export", "import", None), ("get", "put", None)],
+)
+def test_u32_frames_keep_their_codec_in_a_pipe(
+    spool: Path, monkeypatch: pytest.MonkeyPatch, source: str, target: str, codec: str | None
+) -> None:
+    copy = spool.with_name("copy")
+    with mpqueue.Queue(spool, codec="json") as queue:
+        queue.put(1)
+    if codec:
+        mpqueue.Queue(copy, codec=codec).close()
+    command = [sys.executable, "-m", "mpqueue", source, spool, "--frame=u32"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
+        monkeypatch.setattr(sys, "stdin", writer.stdout)
+        code = main([target, str(copy), "--frame=u32"])
+    with mpqueue.Queue(copy) as queue:
+        assert (code, values(queue)) == ((2, []) if codec else (0, [1]))
+
+
+def test_an_export_of_bytes_is_decoded_as_a_test(spool: Path, tmp_path: Path, run: Run) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put_many([b"1", b"not JSON"])
+    with mpqueue.Queue(tmp_path / "copy", codec="json") as copy:
+        code, _, error = run("import", copy.path, stdin=run("export", spool)[1])
+        assert (code, values(copy)) == (2, [1])
+        assert "item 2 is not valid" in error

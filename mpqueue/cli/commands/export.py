@@ -11,7 +11,15 @@ from pathlib import Path
 
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    pipe_format,
+    progress_bar,
+    stdout_pipe,
+)
 from mpqueue.exceptions import CodecError, MpqueueError
 from mpqueue.reader import inspect
 
@@ -63,6 +71,11 @@ def run(args: argparse.Namespace) -> int:
             )
         decryptor = key_file.reader(view, args.key_file)
         encode = export_format.encoder(args.format, view.meta.uuid, codec)
+        # u32 frames do not name their codec, so announce it to the reader of a pipe.
+        name, pipe = codec.removesuffix("+aes"), None
+        if args.format == "u32" and name != "bytes" and (reader := stdout_pipe.Reader()).is_pipe:
+            pipe = reader
+            pipe_format.announce_codec(pipe.descriptor, name)
         for stored in view.items(args.start, unacked_only=not args.resolved):
             try:
                 record = key_file.decrypted(stored, decryptor) if decryptor else stored
@@ -72,6 +85,8 @@ def run(args: argparse.Namespace) -> int:
                 continue
             write(encode(record, record.body))
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
+        if pipe:  # The announcement ends when this process exits.
+            pipe.wait("its reader needs to learn the codec")
         if _has_dead_letters(view.path):
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"

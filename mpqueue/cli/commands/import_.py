@@ -82,7 +82,9 @@ def run(args: argparse.Namespace) -> int:
     batches: Iterator[list[framing.Entry]] = iter(())
     if foreign is None:
         batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
-        if not queues.exists(args.path):
+        if args.format == "u32" and not queues.exists(args.path):
+            defaults |= stdin_pipe.codec_options(sys.stdin.fileno())
+        elif not queues.exists(args.path):
             allowed = args.allow_plaintext or args.key_file is not None
             options, batches = framing.options_for(batches, allowed)
             defaults |= options

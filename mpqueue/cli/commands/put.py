@@ -21,6 +21,7 @@ from mpqueue.cli.support import (
     pipe_format,
     progress_bar,
     queues,
+    stdin_pipe,
 )
 from mpqueue.exceptions import Full, NotAQueue
 
@@ -192,6 +193,8 @@ def run(args: argparse.Namespace) -> int:
     if form == "jsonl" and not queues.exists(args.path):
         batches = framing.read_batches(sys.stdin.fileno(), form, key_from=key_from)
         options, batches = framing.options_for(batches, args.key_file is not None)
+    elif form == "u32" and not queues.exists(args.path):
+        options = stdin_pipe.codec_options(sys.stdin.fileno())
     with (
         progress_bar.shown(not args.print_seq or progress_bar.stdout_is_hidden()),
         key_file.open_or_create(args.path, args.key_file, **options) as queue,

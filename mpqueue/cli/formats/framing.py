@@ -353,12 +353,12 @@ def decodable(
     """Yield the batches, and raise UsageError at the first body that is not valid for `codec`.
 
     The entries before that body are yielded first. A body is invalid if a different codec encoded
-    it, according to its `body_codec` or to the `mpqueue get` that writes to the pipe `descriptor`.
+    it, according to its `body_codec` or to the command that writes to the pipe `descriptor`.
     A body of unknown origin is decoded as a test, unless `codec` is unsafe, unknown or not
     installed. The codec "bytes" accepts every body.
 
-    The first `skip` entries are not checked. Neither are those with a `codec` of their own, which
-    the caller passes to `check_codec`.
+    The first `skip` entries are not checked. Neither are those with a `codec` other than "bytes",
+    which the caller passes to `check_codec`.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec)
     if name == "bytes":
@@ -369,12 +369,13 @@ def decodable(
     for entries in batches:
         if descriptor is not None and pipe_format.has_other_codec(descriptor, name):
             raise UsageError(
-                f"`mpqueue get` reads a queue whose codec is not {name!r}; {remedy}. The unread "
+                f"the input comes from a queue whose codec is not {name!r}; {remedy}. The unread "
                 "items stay in their queue"
             )
         for index, entry in enumerate(entries):
             number += 1
-            if number <= skip or entry.codec is not None or entry.body_codec == name:
+            checked = entry.codec not in (None, "bytes", "bytes+aes")
+            if number <= skip or checked or entry.body_codec == name:
                 continue
             try:
                 if entry.body_codec not in (None, "bytes"):
@@ -396,17 +397,18 @@ def check_codec(source: str | None, target: str, allow_plaintext: bool = False) 
     Raises UsageError if the codecs differ in more than encryption, or if an item from an encrypted
     queue would be stored unencrypted and `allow_plaintext` is false.
 
-    A `source` of None means that the codec is unknown, and is always accepted.
+    A `source` of None means that the codec is unknown, and is always accepted. Plain bytes are
+    accepted for any codec, because `decodable` tests them.
     """
     if source is None or source == target:
         return
     inner = source.removesuffix("+aes")
-    if inner != target.removesuffix("+aes"):
+    if inner not in ("bytes", target.removesuffix("+aes")):
         raise UsageError(
             f"the input has codec {source!r}, but the queue has {target!r}; use `mpqueue import` "
             "with a new queue or with one that has the same codec"
         )
-    if source != inner and not allow_plaintext:
+    if source != inner and not target.endswith("+aes") and not allow_plaintext:
         raise UsageError(
             "the input comes from an encrypted queue and would be stored as plaintext; use an "
             "encrypted queue and --key-file, or `mpqueue import --allow-plaintext`"

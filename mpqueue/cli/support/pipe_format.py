@@ -42,6 +42,8 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_NAMES = 1 << 60
+_NAME_MAX = 256
 _CODECS = 1 << 61
 _CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
@@ -65,7 +67,24 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 
 def announce_codec(descriptor: int, codec: str) -> None:
     """Announce that `codec` encoded the bodies that this process writes to a pipe."""
+    # Spell the name with one lock per byte. The last lock is the one that readers look for first.
+    for index, byte in enumerate(codec.encode()[:_NAME_MAX]):
+        _lock(descriptor, _name_offset(os.getpid(), index) + byte)
     _lock(descriptor, _codec_offset(codec) + os.getpid())
+
+
+def announced_codec(descriptor: int) -> str | None:
+    """Return the codec that a writer of the pipe has announced, or None."""
+    if not (found := _find_lock(descriptor, _CODECS, _CODEC_SLOTS * _PIDS)):
+        return None
+    name = bytearray()
+    while lock := _find_lock(descriptor, _name_offset(found % _PIDS, len(name)), 256):
+        name.append(lock % 256)
+    return name.decode(errors="replace") or None
+
+
+def _name_offset(pid: int, index: int) -> int:
+    return _NAMES + (pid * (_NAME_MAX + 1) + index) * 256
 
 
 def has_other_codec(descriptor: int, codec: str) -> bool:
@@ -121,12 +140,17 @@ def _announced(descriptor: int, first: int, count: int) -> bool:
 
 
 def _locked(descriptor: int, offset: int, length: int) -> bool:
+    return bool(_find_lock(descriptor, offset, length))
+
+
+def _find_lock(descriptor: int, offset: int, length: int) -> int:
+    """Return the offset of an announcement in the range, or 0 if there is none."""
     query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0)
     try:
         kind, _, start, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
     except OSError:
-        return False
-    return bool(kind != fcntl.F_UNLCK and start >= _READERS)
+        return 0
+    return int(start) if kind != fcntl.F_UNLCK and start >= _READERS else 0
 
 
 def _problem(written: str, form: str) -> str:

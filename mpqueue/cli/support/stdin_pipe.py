@@ -26,6 +26,15 @@ def is_stream(descriptor: int) -> bool:
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
+def codec_options(descriptor: int) -> dict[str, str]:
+    """Wait for u32 frames on a pipe, and return their codec, if known, as a queue option."""
+    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+        return {}
+    pipe_format.announce_reader(descriptor, "u32")
+    select.select([descriptor], [], [])
+    return {"codec": name} if (name := pipe_format.announced_codec(descriptor)) else {}
+
+
 def chunks(descriptor: int, form: str) -> Iterator[bytes]:
     """Yield the input, which the caller reads as the format `form`, as it arrives.
 

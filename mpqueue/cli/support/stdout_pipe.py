@@ -67,7 +67,7 @@ class Reader:
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
         return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size
 
-    def wait(self) -> None:
+    def wait(self, reason: str = "only then are items acked") -> None:
         """Wait until all flushed output is read.
 
         Raise BrokenPipeError if the reader closes its end before it has read all of that output.
@@ -81,7 +81,7 @@ class Reader:
                 time.sleep(min(waited / 2, _MAX_PAUSE_S))
             if waited > _REPORT_AFTER_S and not self._reported:
                 self._reported = True
-                output.report("waiting for stdout to be read, because only then are items acked")
+                output.report(f"waiting for stdout to be read, because {reason}")
             gone = reader_gone()
             # Count the bytes that leave the buffer instead of waiting for it to be empty. A pipe
             # may never become empty if other processes also write to it.

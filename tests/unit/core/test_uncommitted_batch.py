@@ -163,3 +163,54 @@ def test_the_puts_of_other_tasks_do_not_prevent_the_ack(source: Any, out: mpqueu
 
     asyncio.run(main())
     assert len(queue) == 0
+
+
+@pytest.mark.parametrize("retrieved", [False, True])
+def test_the_exception_of_a_put_task_must_be_retrieved(
+    source: Any, out: mpqueue.Queue, retrieved: bool
+) -> None:
+    queue, reserved = source
+    out.seal()
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with ExitStack() as stack:
+                if not retrieved:
+                    stack.enter_context(pytest.raises(mpqueue.UnsettledItem, match="retrieve"))
+                with reserved:
+                    tasks = [asyncio.create_task(target.put(b"result"))]
+                    await asyncio.wait(tasks)
+                    assert not retrieved or tasks[0].exception()
+                    tasks.clear()
+                    await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert len(queue) == (not retrieved)
+
+
+def test_an_append_in_an_awaited_thread_needs_the_commit(source: Any, out: mpqueue.Queue) -> None:
+    queue, reserved = source
+
+    async def main() -> None:
+        with pytest.raises(mpqueue.UnsettledItem, match="Commit"), out.batch() as batch, reserved:
+            await asyncio.to_thread(batch.append, b"result")
+
+    asyncio.run(main())
+    assert (len(queue), len(out)) == (1, 0)
+
+
+def test_a_get_in_an_awaited_thread_belongs_to_the_task(spool: Path, out: mpqueue.Queue) -> None:
+    async def main() -> None:
+        first, second = await asyncio.to_thread(queue.get), await asyncio.to_thread(queue.get)
+        batch.append(second)
+        queue.task_done(first)
+        with pytest.raises(mpqueue.UnsettledItem, match="Commit"):
+            queue.task_done()
+        assert len(queue) == 1
+        batch.commit()
+        queue.task_done()
+
+    with mpqueue.Queue(spool) as queue, out.batch() as batch:
+        queue.put_many([b"first", b"second"])
+        asyncio.run(main())
+        assert len(queue) == 0

@@ -1,6 +1,7 @@
 """A job is acked only if the work that it returned or started has succeeded."""
 
 import asyncio
+import gc
 import multiprocessing
 import os
 import sqlite3
@@ -178,3 +179,16 @@ def test_an_uncommitted_batch_fails_the_job(rig: Rig) -> None:
     rig.put(*jobs)
     assert run(rig, lambda value: jobs[value[2]]()).done == 1
     assert ["commit" in rig.dead()[index].reason for index in range(3)] == [True] * 3
+
+
+@pytest.mark.parametrize("own_loop", [True, False])
+def test_a_kept_task_fails_only_the_job_that_started_it(rig: Rig, own_loop: bool) -> None:
+    async def handle(value: list[str]) -> None:
+        work = fail if value[2] == "bad" else lambda: asyncio.sleep(0)
+        started[:] = [asyncio.create_task(work()) for _ in range(2)]
+        await asyncio.wait(started)
+        gc.collect(1)
+
+    rig.put("bad", "good")
+    assert run(rig, (lambda value: asyncio.run(handle(value))) if own_loop else handle).done == 1
+    assert b"bad" in rig.dead()[0].body
