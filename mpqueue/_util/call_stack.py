@@ -96,9 +96,9 @@ def calling_task() -> Any:
     if not threading.current_thread().name.startswith("asyncio_"):
         return None
     # capture() is slow, so reuse its result for as long as the executor runs the same call.
-    future, task = getattr(_last_call, "references", (None, None))
-    if future and (running := future()) and not running.done():
-        return task()
+    last = getattr(_last_call, "references", None)
+    if last and (future := last[0]()) and not future.done():
+        return last[1]()
     return capture(0).task
 
 

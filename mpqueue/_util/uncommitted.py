@@ -116,6 +116,16 @@ def _keep(task: Any, seconds: float = 0.01) -> None:
         task.get_loop().call_later(seconds, _keep, task, 2 * seconds)
 
 
+def _is_canceled(number: int) -> bool:
+    """Return whether the put is a task that was canceled but has not ended yet."""
+    loop = call_stack.running_loop()
+    for task in sys.modules["asyncio"].all_tasks(loop) if loop else ():
+        frame = getattr(task.get_coro(), "cr_frame", None)
+        if frame and frame.f_globals is globals() and frame.f_locals["number"] == number:
+            return bool(task.cancelling())
+    return False
+
+
 def refuse_uncommitted(before: int) -> None:
     """Raise UnsettledItem if the caller has an unfinished put with a number above `before`."""
     if puts_started() == before:
@@ -123,7 +133,7 @@ def refuse_uncommitted(before: int) -> None:
     for number, is_unfinished, (cause, remedy) in reversed(list(_own_puts().values())):
         if number <= before:
             return
-        if is_unfinished():
+        if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):
             raise UnsettledItem(
                 f"the code that processed the item {cause}, so an ack could lose the work. Nothing "
                 f"was acked. {remedy} before the item is acked"

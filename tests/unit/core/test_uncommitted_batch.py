@@ -214,3 +214,15 @@ def test_a_get_in_an_awaited_thread_belongs_to_the_task(spool: Path, out: mpqueu
         queue.put_many([b"first", b"second"])
         asyncio.run(main())
         assert len(queue) == 0
+
+
+def test_a_canceled_put_does_not_prevent_the_ack(source: Any, out: mpqueue.Queue) -> None:
+    queue, reserved = source
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with reserved:
+                asyncio.create_task(target.put(b"abandoned")).cancel()
+
+    asyncio.run(main())
+    assert (len(queue), len(out)) == (0, 0)
