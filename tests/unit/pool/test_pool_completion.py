@@ -187,7 +187,7 @@ def test_a_kept_task_fails_only_the_job_that_started_it(rig: Rig, own_loop: bool
         work = fail if value[2] == "bad" else lambda: asyncio.sleep(0)
         started[:] = [asyncio.create_task(work()) for _ in range(2)]
         await asyncio.wait(started)
-        gc.collect(1)
+        gc.collect()
 
     rig.put("bad", "good")
     assert run(rig, (lambda value: asyncio.run(handle(value))) if own_loop else handle).done == 1
