@@ -296,7 +296,7 @@ class _Snapshot:
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
         """
         try:
-            return read_file(self._directory / forward_file.NAME)
+            return forward_file.current_contents(self._directory)
         except FileNotFoundError:
             return forward_state.initial_contents(self._directory, self._meta.files_uuid)
 

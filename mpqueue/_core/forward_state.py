@@ -13,6 +13,8 @@ Invariants:
     I3. `State.offered` is durable before any record up to it is sent. Other changes are synced
         every SYNC_S seconds. A power cut can therefore lose only the details of a known range.
     I4. `StateFile.incomplete` is true whenever such details may have been lost.
+    I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
+        by an older copy, the newer `State` applies, and the ledger is incomplete as in I4.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 A crash before then can make the next forwarder refuse the sink, but cannot make it skip an item.
@@ -32,7 +34,16 @@ from typing import Any
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
-from mpqueue.reader.forward_file import NAME, UNSAVED, State, journal_line, parse_journal, read
+from mpqueue.reader.forward_file import (
+    NAME,
+    PROGRESS_NAME,
+    UNSAVED,
+    State,
+    journal_line,
+    newest,
+    parse_journal,
+    read,
+)
 
 SYNC_S = 1.0
 MAX_SPANS = 1 << 16
@@ -76,6 +87,11 @@ class StateFile:
         self._directory = Path(queue.path)
         self._paths = os.path.join(queue.path, name), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
+        self._progress: descriptors.Descriptor | None = None
+        if name == NAME and found is not None:
+            state = newest(found, read(queue.path, queue._files_uuid, PROGRESS_NAME))
+        elif name == NAME:  # The totals restart at 0, so they cannot be compared with the copy's.
+            (self._directory / PROGRESS_NAME).unlink(missing_ok=True)
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
@@ -156,8 +172,22 @@ class StateFile:
 
     def _commit(self, state: State) -> None:
         stored = state._replace(running=UNSAVED) if self._behind else state
-        self._behind |= not self._write(stored.pack(), 0)
+        header = stored.pack()
+        self._behind |= not self._write(header, 0)
         self._saved = state
+        if self.name == NAME:
+            self._write_progress(header)
+
+    def _write_progress(self, header: bytes) -> None:
+        """Copy the header to `progress` unless the disk is full. An older copy is harmless."""
+        path = f"{self._directory}/{PROGRESS_NAME}"
+        try:
+            if self._progress is None or self._progress.lost:
+                self._progress = descriptors.open_like(path, self._paths[1])
+            os.pwrite(self._progress.fileno(), header, 0)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise OSError(error.errno, error.strerror, path) from None
 
     def _write(self, data: bytes, offset: int) -> bool:
         """Write to the file, and return whether all of `data` was written.
@@ -227,6 +257,8 @@ class StateFile:
                 self._commit(self._saved._replace(running=0, unreported=unreported))
                 self.sync()
         self._file.close()
+        if self._progress is not None:
+            self._progress.close()
 
 
 def _entry(change: Change) -> bytes:

@@ -19,7 +19,10 @@ NAME = "forward"
 LOGD_NAME = "logd"
 NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
+PROGRESS_NAME = "progress"
+"""The file that holds a copy of the header of `forward`."""
 UNSAVED = -1
+_OUTDATED = -2
 
 _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
 _LEDGER_LOST = {
@@ -52,8 +55,8 @@ class State(NamedTuple):
         origin: The first epoch of the queue that wrote the file. It is 0 unless that queue is a
             restored backup.
         running: Whether the ledger on disk is complete. It is 0 if every change has been synced,
-            and -1 if some changes were never written. Any other value is the epoch in which changes
-            were written but not synced.
+            -1 if some changes were never written, and -2 if the journal is older than the header.
+            Any other value is the epoch in which changes were written but not synced.
         size: The length of the journal in bytes.
     """
 
@@ -104,6 +107,35 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     except OSError:
         return None
     return state if state is not None and state.queue == queue else None
+
+
+def newest(state: State, progress: State | None) -> State:
+    """Return the header that applies to a `forward` file, given the copy in `progress`.
+
+    The totals never decrease, so the file is out of date if the copy has higher ones. The result is
+    then the copy, with a journal that is marked as incomplete.
+    """
+    if progress is None or (progress.sent, progress.lost) <= (state.sent, state.lost):
+        return state
+    same_bases = all(
+        getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
+    )
+    trusted = same_bases and UNSAVED not in (state.running, progress.running)
+    return progress._replace(size=state.size, running=_OUTDATED if trusted else UNSAVED)
+
+
+def current_contents(directory: Path) -> bytes:
+    """Return the contents of `forward`, with the header that `newest()` selects."""
+    try:  # Read the copy first, so that a running forwarder cannot make it the newer one.
+        progress = sector_record.unpack(read_file(directory / PROGRESS_NAME), State)
+    except (FileNotFoundError, FormatError):
+        progress = None
+    data = read_file(directory / NAME)
+    state = sector_record.unpack(data[: sector_record.SIZE], State)
+    if state is None or progress is None or progress.queue != state.queue:
+        return data
+    header = newest(state, progress)
+    return data if header is state else header.pack() + data[sector_record.SIZE :]
 
 
 def journal_line(text: bytes) -> bytes:

@@ -23,8 +23,8 @@ from mpqueue.reader.files import (
 )
 
 QUEUE_FILE_NAME = re.compile(
-    r"meta|forward|logd|(control|cursor|keys)(-new)?|segment-[0-9]{12}|making-[0-9a-f]{16}"
-    r"|preparing(-(0|[1-9][0-9]*)){2}"
+    r"meta|forward|progress|logd|(control|cursor|keys)(-new)?|segment-[0-9]{12}"
+    r"|making-[0-9a-f]{16}|preparing(-(0|[1-9][0-9]*)){2}"
 )
 
 

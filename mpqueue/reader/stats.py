@@ -307,14 +307,15 @@ def _keys(control: Control, window: int | None) -> dict[str, int]:
 def _disk_bytes(path: Path) -> int:
     """Return the total size of the queue's files, including partly preallocated segments.
 
-    The `forward` and `logd` files, the `dead` and `corrupt` directories and the freed ranges of
-    segments are not counted.
+    The `forward`, `progress` and `logd` files, the `dead` and `corrupt` directories and the freed
+    ranges of segments are not counted.
     """
     total = 0
     with os.scandir(path) as entries:
         for entry in entries:
             preparing = entry.name.startswith("preparing-")
-            if entry.name in ("forward", "logd") or not QUEUE_FILE_NAME.fullmatch(entry.name):
+            is_state = entry.name in ("forward", "progress", "logd")
+            if is_state or not QUEUE_FILE_NAME.fullmatch(entry.name):
                 continue
             with contextlib.suppress(FileNotFoundError):
                 found = entry.stat(follow_symlinks=False)

@@ -41,6 +41,7 @@ enum mpq_name_kind mpq_name_kind(const char *name)
         {"cursor", MPQ_NAME_DATA},
         {"keys", MPQ_NAME_DATA},
         {"forward", MPQ_NAME_FORWARD},
+        {"progress", MPQ_NAME_FORWARD},
         {"logd", MPQ_NAME_FORWARD},
         {"making-%%%%%%%%%%%%%%%%", MPQ_NAME_NEW_META},
         {"preparing-*-*", MPQ_NAME_NEW_SEGMENT},

@@ -23,7 +23,9 @@ SIMILAR = [
 ]
 
 
-@pytest.mark.parametrize("name", [*SIMILAR, "keys", "keys-new", "forward", "logd", "destroyed"])
+@pytest.mark.parametrize(
+    "name", [*SIMILAR, "keys", "keys-new", "forward", "progress", "logd", "destroyed"]
+)
 def test_directory_with_another_file_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(b"precious" * 2000)
     for operation in (mpqueue.Queue, mpqueue.destroy, mpqueue.repair):

@@ -2,7 +2,8 @@
 
 Hypothesis runs the real forwarder on a real queue against an in-memory broker. It combines broker
 rollbacks, outages, kills, power cuts, restored backups, option changes, changes of the address or
-name, and the loss of the state file. A second model runs the writer of logd on a real file.
+name, and the loss or rollback of the state file. A second model runs the writer of logd on a real
+file.
 """
 
 from __future__ import annotations
@@ -192,6 +193,8 @@ class World:
             old, new = self.durable, self.at_kill
             mixed = {"none": old, "header": new[:512] + old[512:], "journal": old[:512] + new[512:]}
             self.state_file.write_bytes(mixed[kept])
+            if step % 2:  # The copy of the header reaches the disk independently of the file.
+                (path / "progress").write_bytes(old[:512])
             self.exact = False
         self.queue.close()
         plain = all(label[:3] == b"now" for label in self.accepted)
@@ -290,6 +293,19 @@ class World:
             self.name += "y"
             self.used.add((self.broker.server, self.name))
             self.settle()
+        self.answer = None
+
+    def use_older_state(self, kill_at: int, items: int, records: int) -> None:
+        """Replace the state file with a copy that was made during or after an earlier run."""
+        self.forward({kill_at: "kill"}, 3)
+        older = self.state_file.read_bytes()
+        self.put(["now"] * items, 10)
+        self.settle()
+        self.state_file.write_bytes(older)
+        self.broker.roll_back(records)
+        self.exact = False
+        self.answer = None if older else "resend"
+        self.settle()
         self.answer = None
 
     def fail_over(self) -> None:
@@ -447,6 +463,7 @@ OTHER = st.one_of(
     event("respell", RECORDS),
     event("detour", st.booleans(), st.integers(0, 3), RECORDS),
     event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
+    event("use_older_state", st.integers(0, 9), st.integers(0, 6), st.just(0) | RECORDS),
     event("rerun_restored", st.integers(1, 2), st.integers(0, 2), st.integers(1, 7), RECORDS),
     event("restore", OUTCOMES, st.just(0) | RECORDS),
 )
@@ -482,6 +499,8 @@ def test_every_item_is_accounted_for(examples: int) -> None:
         ("detour", False, 3),
         ("detour", True, 0),
         ("lose_state", None),
+        ("use_older_state", 0, 6),
+        ("use_older_state", 6, 6),
         ("reboot_and", "lose_state", b"corrupt"),
         ("reboot_and", "rerun_restored", 1, 7, 0b11),
         ("rerun_restored", 2, 1, 0b100),
@@ -529,6 +548,23 @@ def test_a_running_restored_queue_resends_what_the_original_sent(idle: bool) -> 
         with mock.patch("mpqueue.forward.forwarder._IDLE_CHECK_S", 0 if idle else 5):
             forwarder.run(once=not idle, heartbeat=lose_everything)
         assert [record.body for record in world.broker.stream] == world.accepted
+
+
+@pytest.mark.parametrize("backup", [False, True])
+def test_an_older_state_file_does_not_hide_a_loss_from_a_backup_or_a_run(backup: bool) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["now"] * 3, 10)
+        world.settle()
+        older = world.state_file.read_bytes()
+        world.put(["now"] * 3, 10)
+        world.settle()
+        world.state_file.write_bytes(older)
+        world.exact = False
+        if backup:
+            world.restore([], 2)
+        else:
+            world.roll_back(2)
+        world.verify()
 
 
 def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy() -> None:
