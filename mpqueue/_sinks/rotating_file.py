@@ -28,8 +28,10 @@ before each batch, by a change of the inode or the size. Entries that they remov
 again, with one exception: if F was replaced by an older copy or lost its end, P is moved back. If
 entries contain their positions, P becomes that of the last entry of F. Otherwise, such a file is
 recognized by having the same first line and fewer lines, and the caller computes the new P. The
-same check is applied to the previous F after a rotation, if that file is still open or named F.N.
-F.N is recognized by its inode or, if F was copied or replaced, by its first line.
+same check is applied to the previous F after a rotation, if that file is still open or has a number
+or date added to its name. It is recognized by its inode or, if F was copied, compressed or
+replaced, by its first line. If F was emptied in place and no such copy is found, entries that were
+written between a copy and the truncation may be lost, so the caller decides whether to reset P.
 """
 
 from __future__ import annotations
@@ -38,10 +40,12 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import stat
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from importlib import import_module
 from typing import NamedTuple, Self
 
 from mpqueue import _native
@@ -55,6 +59,7 @@ Position = tuple[int, int]
 SLOT = sector_record.SIZE
 _TAIL = 64
 _CHUNK = 1 << 16
+_DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
 _LOCK_WAIT_S = 5.0
@@ -93,6 +98,7 @@ class RotatingFile:
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Callable[[Position, int], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
+        on_emptied: Callable[[], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -112,6 +118,9 @@ class RotatingFile:
                 the last position and a number of lost lines, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
+            on_emptied: Is called if the file was emptied in place and no copy of it is found. It
+                returns whether to treat all entries as lost, or raises to postpone the decision.
+                By default, the entries count as rotated, with a warning.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -125,6 +134,7 @@ class RotatingFile:
         self._backups = backups
         self._mode = 0o600 if private else 0o666
         self._position_of = position_of
+        self._on_emptied = on_emptied
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
@@ -307,7 +317,7 @@ class RotatingFile:
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
         self._position = last
         if self._size == len(data):
-            self._head = _hash_head(self._fd)
+            self._head = _hash_first_line(data)  # The file may already have been truncated.
         if self._rewind is not None and (self._lines or self._size == len(data)):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
@@ -379,28 +389,71 @@ class RotatingFile:
 
     def _check_previous_file(self) -> None:
         """Move `position` back if the open file lost its last entries before it was rotated."""
-        found = os.fstat(self._fd)
         if self._inode and _bytes_before(self._fd, self._size) == self._tail:
             return
-        with contextlib.suppress(FileNotFoundError):
-            if os.path.samestat(found, os.stat(self.path)):
-                return  # The file was not rotated, so _adopt() checks it.
-        self._check_end(self._fd)
+        if not self._is_current_file():  # _adopt() checks a file that was not rotated.
+            self._check_end(self._fd)
 
     def _check_rotated_copy(self) -> None:
         """Move `position` back if an incomplete copy of the file was rotated in its place."""
         if not self._head or (self._file is not None and self._is_original(self._file)):
             return
-        for name in self._names():
-            try:
-                fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-            except (FileNotFoundError, PermissionError):
-                continue
-            with descriptors.closing(fd):
-                if stat.S_ISREG(os.fstat(fd).st_mode) and _hash_head(fd) == self._head:
-                    if name != self.path:  # _adopt() checks the current file.
-                        self._check_end(fd)
-                    return
+        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+            if any(map(self._check_copy, self._names())):
+                return
+        detects_loss = self._position_of is not None or self._rewind is not None
+        if not detects_loss or self.position is None or not self._is_current_file():
+            return
+        if self._on_emptied is None:
+            self._warn(
+                f"{self.path}: the file was emptied and no readable copy is next to it, so its "
+                "last lines may be lost; rotate the file by renaming it"
+            )
+        elif self._on_emptied():
+            self._position = (0, 0)
+
+    def _is_current_file(self) -> bool:
+        """Return whether `path` still names the open file."""
+        with contextlib.suppress(FileNotFoundError):
+            if self._file is not None and not self._file.closed:
+                return os.path.samestat(os.fstat(self._fd), os.stat(self.path))
+        return False
+
+    def _check_copy(self, name: str) -> bool:
+        """Return whether a file has the recorded first line. If so, check it for lost entries."""
+        try:
+            fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        except (FileNotFoundError, PermissionError):
+            return False
+        with descriptors.closing(fd):
+            if not stat.S_ISREG(os.fstat(fd).st_mode):
+                return False
+            if _hash_head(fd) != self._head:
+                module = _DECOMPRESSORS.get(os.path.splitext(name)[1])
+                return module is not None and self._check_compressed(fd, module)
+            if name != self.path:  # _adopt() checks the current file.
+                self._check_end(fd)
+            return True
+
+    def _check_compressed(self, fd: int, module: str) -> bool:
+        """Implement `_check_copy()` for a file that `module` can decompress."""
+        lines, last = 0, None
+        try:
+            with open(fd, "rb", closefd=False) as raw, import_module(module).open(raw) as file:
+                if _hash_first_line(file.read(_TAIL)) != self._head:
+                    return False
+                file.seek(0)
+                while chunk := file.read(_CHUNK) + file.readline():
+                    lines += chunk.count(b"\n")
+                    if self._position_of is not None:
+                        found = map(self._position_of, reversed(chunk.splitlines()))
+                        last = next(filter(None, found), last)
+        except Exception:  # Each module has its own exceptions for an incomplete or corrupt file.
+            return False
+        if self._rewind is not None:
+            self._compare_lines(lines, self._head, self._rewind)
+        self._position = min(self._position, last or self._position)
+        return True
 
     def _is_original(self, file: descriptors.Descriptor) -> bool:
         """Return whether an open file still has a name and the recorded first line."""
@@ -447,7 +500,11 @@ class RotatingFile:
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, _CHUNK):
             lines += os.pread(fd, min(_CHUNK, size - at), at).count(b"\n")
-        head = _hash_head(fd)
+        self._compare_lines(lines, _hash_head(fd), rewind)
+
+    def _compare_lines(
+        self, lines: int, head: int, rewind: Callable[[Position, int], Position]
+    ) -> None:
         if head == self._head and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
             self._position = rewind(self._position, lost)
@@ -524,12 +581,18 @@ class RotatingFile:
 
     def _names(self) -> list[str]:
         """Return the paths of the current file and the rotated files, newest first."""
-        names = [self.path]
-        prefix = os.path.basename(self.path) + "."
-        for name in os.listdir(os.path.dirname(self.path)):
-            if name.startswith(prefix) and name[len(prefix) :].isdigit():
-                names.append(os.path.join(os.path.dirname(self.path), name))
-        return sorted(names, key=lambda name: (len(name), name))
+        directory, base = os.path.split(self.path)
+        stem, extension = map(re.escape, os.path.splitext(base))
+        # For example, app.log.1, app.log-20260101.gz or app.1.log.
+        rotated = re.compile(rf"{stem}({extension}[._-]\d[\d._-]*|[._-]\d[\d._-]*{extension})")
+        found = []
+        for name in os.listdir(directory):
+            plain, suffix = os.path.splitext(name)
+            if rotated.fullmatch(plain if suffix in _DECOMPRESSORS else name):
+                path = os.path.join(directory, name)
+                with contextlib.suppress(FileNotFoundError):
+                    found.append((-os.lstat(path).st_mtime_ns, len(path), path))
+        return [self.path, *(path for _, _, path in sorted(found))]
 
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode, or None."""
@@ -596,7 +659,11 @@ def _bytes_before(fd: int, size: int) -> bytes:
 
 
 def _hash_head(fd: int) -> int:
-    line, newline, _ = os.pread(fd, _TAIL, 0).partition(b"\n")
+    return _hash_first_line(os.pread(fd, _TAIL, 0))
+
+
+def _hash_first_line(data: bytes) -> int:
+    line, newline, _ = data[:_TAIL].partition(b"\n")
     return _native.xxh64(line + newline)
 
 

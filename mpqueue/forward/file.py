@@ -50,6 +50,7 @@ class LinesFile:
         self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
+        self._acked: str | None = None
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -61,7 +62,7 @@ class LinesFile:
             )
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
-        self._decrypted_from = source.decrypted_from
+        self._decrypted_from, self._acked = source.decrypted_from, source.acked
         try:
             has_checkpoint = self._has_checkpoint()
             kind = linux.filesystem(Path(os.path.realpath(self._path)).parent)
@@ -103,9 +104,19 @@ class LinesFile:
             backups=self._backups,
             private=bool(self._decrypted_from),
             position_of=partial(offset_in, self._queue),
+            on_emptied=self._must_resend,
             on_warning=self._warn,
         )
         return self._file
+
+    def _must_resend(self) -> bool:
+        if self._acked is None:
+            raise SinkRefused(
+                "the file was emptied and no readable copy is next to it, so unread lines may have "
+                "been lost. Pass --acked resend to send the acked items again, or --acked skip if "
+                "all lines were saved. To avoid this, rotate the file by renaming it"
+            )
+        return self._acked == "resend"
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""

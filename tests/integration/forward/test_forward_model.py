@@ -9,6 +9,7 @@ file.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import itertools
 import os
 import shutil
@@ -667,6 +668,15 @@ class LogWorld(World):
         self.consumed.update(self.lines())
         self.log.write_bytes(b"")
 
+    def copy_and_truncate(self) -> None:
+        """Rotate to a compressed copy that lacks the lines written during the rotation."""
+        self.write()
+        self.consumed.update(self.lines())
+        (self.directory / "log.1.gz").write_bytes(gzip.compress(self.log.read_bytes()))
+        self.put(["now"] * 2, 0)
+        self.write()
+        self.log.write_bytes(b"")
+
     def use_copy(self, size: int, kill_at: int) -> None:
         """Switch to a copy of the queue after the original has written lines that were lost."""
         self.put(["now"] * 3, 0)
@@ -695,6 +705,7 @@ LOG_EVENT = st.one_of(
     event("shorten", st.sampled_from([0, 4, 9, 27]), st.booleans()),
     event("use_copy", st.sampled_from([13, 27, 90]), st.integers(0, 3)),
     event("rotate"),
+    event("copy_and_truncate"),
     event("reboot"),
 )
 
@@ -702,6 +713,7 @@ LOG_EVENT = st.one_of(
 @settings(max_examples=10, phases=[Phase.explicit, Phase.generate])
 @given(st.lists(LOG_EVENT, min_size=2, max_size=4))
 @example([("use_copy", 27, 2)])
+@example([("copy_and_truncate",)])
 @example([("shorten", 9, True), ("use_copy", 90, 0)])
 def test_logd_writes_every_item(events: list[tuple[Any, ...]]) -> None:
     with simulation({**SMALL, "retain": 3600}, LogWorld) as world:

@@ -87,6 +87,8 @@ def test_lines_that_an_older_copy_of_the_file_lacks_are_resent(
         older = {"torn": first + second[:-9], "rotated": b""}.get(how, first)
         if how == "renamed":
             out.rename(tmp_path / "away")
+        if how == "rotated":
+            (tmp_path / "out.1").write_bytes(out.read_bytes())
         out.write_bytes(older)
 
     def between() -> None:
@@ -303,3 +305,18 @@ def test_a_command_that_leaves_input_unread_confirms_nothing(
     assert "bytes unread" in forward_once(f"exec:{command}", code=7)
     assert len(q) == 2
     assert "2 sent" in forward_once("exec:cat /dev/stdin >/dev/null")
+
+
+@pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
+def test_a_file_that_was_emptied_without_a_copy_requires_a_choice(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, choice: str, resent: int
+) -> None:
+    open_queue().put_many([b"1", b"2"])
+    url = f"file:{tmp_path}/out"
+    forward_once(url)
+    os.truncate(tmp_path / "out", 0)
+    (tmp_path / "out.1.gz").write_bytes(b"corrupt")
+    for _ in range(2):
+        assert "the file was emptied" in forward_once(url, code=7)
+    assert f"{resent} resent, 0 lost" in forward_once(url, "--acked", choice)
+    assert "0 resent, 0 lost" in forward_once(url)

@@ -7,6 +7,8 @@ Failure messages include the seed.
 
 from __future__ import annotations
 
+import gzip
+import lzma
 import os
 import random
 from collections.abc import Callable
@@ -378,8 +380,9 @@ def test_new_files_keep_the_mode_and_owner(tmp_path: Path, moved: str) -> None:
 @pytest.mark.parametrize("copytruncate", [True, False])
 @pytest.mark.parametrize("kept", [1, 3], ids=["older copy", "complete copy"])
 @pytest.mark.parametrize("method", ["position_of", "rewind"])
+@pytest.mark.parametrize("name", ["out.1", "out-20260101", "out.1.gz", "out-2026-01-01.xz"])
 def test_a_rotated_copy_is_recognized_by_its_first_line(
-    tmp_path: Path, method: str, kept: int, copytruncate: bool, alive: bool
+    tmp_path: Path, name: str, method: str, kept: int, copytruncate: bool, alive: bool
 ) -> None:
     methods = {
         "position_of": lambda line: (1, int(line)) if line else None,
@@ -388,7 +391,8 @@ def test_a_rotated_copy_is_recognized_by_its_first_line(
     path, options = tmp_path / "out", {method: methods[method]}
     file = _open(path, **options)
     file.write(((1, number), b"%d\n" % number) for number in (1, 2, 3))
-    (tmp_path / "out.1").write_bytes(path.read_bytes()[: 2 * kept])
+    compress = {"gz": gzip.compress, "xz": lzma.compress}.get(name[-2:], bytes)
+    (tmp_path / name).write_bytes(compress(path.read_bytes()[: 2 * kept]))
     if not copytruncate:
         path.unlink()
     path.write_bytes(b"")
