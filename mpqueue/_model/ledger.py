@@ -103,6 +103,14 @@ Bases = tuple[Base, ...]
 """The bases of a queue, oldest first. Each restore and each decision to skip records adds one."""
 
 
+def invalidated(receipt: int) -> int:
+    """Return a receipt in the negative form, which states that the confirmed record is not stored.
+
+    The value is preserved, because it can also identify the storage that holds the earlier records.
+    """
+    return receipt if receipt < 0 else ~receipt
+
+
 def end_of(bases: Bases) -> Position:
     """Return the position that is used as the sink offset until this queue has sent a record."""
     return bases[-1].position if bases else 0
@@ -126,7 +134,7 @@ def check_bases(
         else:
             gaps.append((stored, base.position))
             if stored > start:
-                kept += (Base(stored, base.uuid, -1),)
+                kept += (Base(stored, base.uuid, invalidated(base.receipt)),)
         start = base.position
     return kept, gaps
 

@@ -233,7 +233,7 @@ class PostgresTables:
         """Update the receipt, and return whether mpq_message is a new table without this row."""
         execute, previous = self._session.execute, self.receipt
         self.receipt = execute("SELECT 'mpq_message'::regclass::oid").fetchone()[0]
-        if previous <= 0 or previous == self.receipt:
+        if previous == 0 or self.receipt in (previous, ~previous):
             return False
         query = "SELECT 1 FROM mpq_message WHERE queue = %s AND epoch = %s AND seq = %s"
         try:
@@ -244,7 +244,7 @@ class PostgresTables:
     def _must_resend(self) -> bool:
         if self._acked is None:
             raise SinkRefused(
-                "mpq_message was replaced by a table that lacks this queue's last row, so unread "
+                "mpq_message may have been replaced and lacks this queue's last row, so unread "
                 "rows may have been lost. Pass --acked resend to send the acked items again, or "
                 "--acked skip if all rows had been processed"
             )

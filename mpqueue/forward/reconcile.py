@@ -35,6 +35,7 @@ from mpqueue._model.ledger import (
     Position,
     check_bases,
     end_of,
+    invalidated,
     offset_of,
     position_of,
     spans_of,
@@ -156,11 +157,14 @@ class Reconciler:
 
         bases, gaps = check_bases(saved, offset_under)
         has_sent = position_of(state.offset) > end_of(saved)
-        last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
+        own = state
+        if not has_sent:
+            own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
+        last = self._open(self._queue.uuid, own)
         if last is not None:
             explained = self._explains(last, state)
             self._validate(last, explained)
-            if has_sent and not explained and last[0] > state.epoch and self._acked != "skip":
+            if has_sent and not explained and self._acked != "skip":
                 # A copy of the queue may have moved the sink offset past records that were lost.
                 raise SinkRefused(
                     f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
@@ -173,7 +177,7 @@ class Reconciler:
                 # The sink has records that were skipped, so it is a sink that this queue used
                 # earlier. The decision to skip them no longer applies.
                 bases, gaps = check_bases(_without_skips(saved), offset_under)
-                last = self._open(self._queue.uuid, state if has_sent else _unconfirmed(state))
+                last = self._open(self._queue.uuid, own)
         unrecorded = 0
         if not self._file.state.sink and self._acked != "skip":
             resolved = history.newest_resolved(self._queue)
@@ -209,13 +213,14 @@ class Reconciler:
         if (before.sink, before.name) == (address, name):
             return state, bases
 
-        # The decision to skip items is valid only for the previous destination. So is a receipt,
-        # unless the sink offset includes its record. The address then leads to the same sink or to
-        # a copy of it, and the sink needs the receipt to detect a loss.
+        # The decision to skip items is valid only for the previous destination. The receipts are
+        # kept, because the address may lead to the same sink, which needs them to detect a loss.
         sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
         found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
         *inherited, own = (
-            each if before.name == name and stored >= each.position else each._replace(receipt=-1)
+            each
+            if before.name == name and stored >= each.position
+            else each._replace(receipt=invalidated(each.receipt))
             for each, stored in zip(sources, found, strict=True)
         )
         state, bases = state._replace(receipt=own.receipt), tuple(inherited)
@@ -277,9 +282,7 @@ class Reconciler:
                 file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
         file.rebase(found.bases)
-        # If the sink has lost the confirmed record, save a receipt of -1 now. Later writes by other
-        # clients could make the loss undetectable.
-        file.state = state._replace(receipt=-1) if position < ledger.confirmed else state
+        file.state = state
         self._advance(position, getattr(self._sink, "receipt", 0))
         if overtaken.lost:
             self._apply(overtaken)
@@ -425,8 +428,11 @@ class Reconciler:
 
     def _advance(self, position: Position, receipt: int | None = None) -> None:
         ledger, state = self.ledger, self._file.state
-        if receipt is None or position < ledger.confirmed:
+        if receipt is None:
             receipt = state.receipt
+        elif position < ledger.confirmed:
+            # Record the loss now. Later writes by other clients could make it undetectable.
+            receipt = invalidated(receipt)
         sent = state.sent + ledger.advance(position)
         epoch, seq = offset_of(ledger.confirmed)
         self._file.state = state._replace(epoch=epoch, seq=seq, sent=sent, receipt=receipt)

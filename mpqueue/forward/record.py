@@ -50,7 +50,8 @@ class Source(NamedTuple):
     origin_uuid: str = ""
     """The UUID of the original queue, which all of its backups share."""
     receipt: int = 0
-    """The sink's `receipt` for the confirmed record, 0 if it has none, or -1 if it was lost."""
+    """The sink's `receipt` for the confirmed record, or 0 if it has none. If that record was lost,
+    or no record is confirmed, the value is negative, and `~receipt` is the last known receipt."""
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""

@@ -568,13 +568,16 @@ def test_an_older_state_file_does_not_hide_a_loss_from_a_backup_or_a_run(backup:
         world.verify()
 
 
-def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy() -> None:
+@pytest.mark.parametrize("later", [0, 1], ids=["same epoch", "later epoch"])
+def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy(later: int) -> None:
     with simulation({"retain": 3600}) as world:
         world.put(["now"] * 8, 10)
         world.settle()
-        world.roll_back(3)
         epoch, seq = world.broker.stream[-1].offset
-        world.broker.stream.append(Record((epoch + 1, seq + 1), b"copy", {}, 0))
+        world.roll_back(3)
+        world.queue.put(b"consumed")
+        world.consume(["ack"])
+        world.broker.stream.append(Record((epoch + later, seq + 1), b"copy", {}, 0))
         for _ in range(3):
             for acked in (None, "resend"):
                 with pytest.raises(SinkRefused, match="a copy of this queue"):
@@ -584,7 +587,7 @@ def test_a_reboot_does_not_clear_the_refusal_of_a_record_from_a_copy() -> None:
         assert [record.body for record in world.broker.stream] == world.accepted
 
 
-@pytest.mark.parametrize(("records", "receipt"), [(0, 7), (1, -1)], ids=["same sink", "behind"])
+@pytest.mark.parametrize(("records", "receipt"), [(0, 7), (1, ~7)], ids=["same sink", "behind"])
 def test_a_new_address_keeps_the_receipt_of_a_stored_record(records: int, receipt: int) -> None:
     with simulation({"retain": 3600}) as world:
         world.broker.receipt = 7  # type: ignore[attr-defined]

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue._sinks import database
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, Record, SinkRefused, SinkUnavailable, Source, open_sink
+from mpqueue.forward.reconcile import Reconciler
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -450,9 +452,36 @@ def test_a_replaced_message_table_requires_a_choice(
     client.execute("ALTER TABLE mpq_message RENAME TO old")
     client.execute("CREATE TABLE mpq_message (LIKE old INCLUDING ALL)")
     client.execute("INSERT INTO mpq_message SELECT * FROM old WHERE seq = 1")  # An older dump.
-    assert "mpq_message was replaced" in forward_once(url, *flags, code=7)
+    assert "may have been replaced" in forward_once(url, *flags, code=7)
     assert f"{resent} resent" in forward_once(url, "--acked", choice)
     assert "0 resent" in forward_once(url)
+
+
+def replace_message_table(client: Any) -> None:
+    client.execute("CREATE TABLE new (LIKE mpq_message INCLUDING ALL); DROP TABLE mpq_message")
+    client.execute("ALTER TABLE new RENAME TO mpq_message")
+
+
+@pytest.mark.parametrize("event", ["rollback and new address", "unconfirmed batch", "no ledger"])
+def test_a_second_event_does_not_hide_a_replaced_message_table(
+    schema: Schema, forward_once: ForwardOnce, spool: Path, event: str
+) -> None:
+    q, url, client = schema
+    q.put_many([b"1", b"2"])
+    if event == "unconfirmed batch":
+        with mock.patch.object(Reconciler, "confirm", side_effect=SinkRefused("stopped")):
+            forward_once(url, code=7)
+    else:
+        forward_once(url)
+    if event == "no ledger":
+        (spool / "forward").unlink()
+    elif event == "rollback and new address":
+        client.execute("UPDATE mpq_source SET next_seq = next_seq - 1")
+        url += "%20-cwork_mem%3D5MB"
+    replace_message_table(client)
+    assert "may have been replaced" in forward_once(url, code=7)
+    forward_once(url, "--acked", "resend")
+    assert client.execute("SELECT count(*) FROM mpq_message").fetchone() == (2,)
 
 
 def test_deferred_trigger_that_deletes_rows_is_refused(
