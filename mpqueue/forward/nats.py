@@ -25,8 +25,9 @@ it. The receipt therefore also has a hash of the server's id, which changes at e
 confirmed message is gone from an unreplicated stream and the id has changed, the operator
 must choose whether to resend. The hash is cleared once the same server has removed the message.
 
-Restoring a snapshot into a running server does not change the id. A stream whose consumers remove
-messages is therefore accepted only if it receives nothing but this queue's subject.
+Restoring a snapshot into a running server does not change the id, and NATS 2.9 also keeps the
+creation time. A stream whose consumers remove messages is therefore accepted only if it receives
+nothing but this queue's subject.
 
 The server also acknowledges messages that the stream's settings make it discard, and the settings
 can change at any time. They are therefore checked both before messages are sent and before they are
