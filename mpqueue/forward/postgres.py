@@ -21,7 +21,9 @@ Creating mpq_message resets every offset in the same transaction, because the of
 rows of a table that was dropped.
 
 Replacing mpq_message has the same effect. The sink's receipt is therefore the table's OID. If that
-changes and the new table lacks this queue's last row, the operator decides whether to resend.
+changes and the new table lacks this queue's last row, the operator decides whether to resend. The
+receipt also records whether readers had deleted all rows up to the sink offset. A replacement
+cannot have removed an unread row then, so no decision is needed.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -108,6 +110,9 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
+# A receipt holds the table's OID. If the table had none of this queue's rows, the bits above the
+# OID hold the sequence number of the sink offset at that time.
+_OID_BITS = 32
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -229,17 +234,26 @@ class PostgresTables:
             )
         execute("UPDATE mpq_source SET next_seq = abs(next_seq) WHERE queue = %s", key)
 
-    def _table_was_replaced(self, epoch: int, seq: int) -> bool:
-        """Update the receipt, and return whether mpq_message is a new table without this row."""
+    def _table_was_replaced(self, last: Offset) -> bool:
+        """Update the receipt, and return whether a new mpq_message may lack unread rows.
+
+        `last` is the sink offset. It must have been read before this call.
+        """
         execute, previous = self._session.execute, self.receipt
-        self.receipt = execute("SELECT 'mpq_message'::regclass::oid").fetchone()[0]
-        if previous == 0 or self.receipt in (previous, ~previous):
-            return False
-        query = "SELECT 1 FROM mpq_message WHERE queue = %s AND epoch = %s AND seq = %s"
+        oid = "'mpq_message'::regclass::oid"
+        rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
         try:
-            return not execute(query, [self._queue, epoch, seq]).rowcount
+            table, has_rows, has_last = execute(
+                # ORDER BY makes the server use the index instead of scanning other queues' rows.
+                f"SELECT {oid}, (SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
+                f"EXISTS ({rows} AND epoch = %s AND seq = %s)",
+                [self._queue, self._queue, *last],
+            ).fetchone()
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            return True
+            table, has_rows, has_last = execute(f"SELECT {oid}, true, false").fetchone()
+        self.receipt = table if has_rows else table | max(0, last[1]) << _OID_BITS
+        drained_at, known_table = divmod(max(previous, ~previous), 1 << _OID_BITS)
+        return bool(previous) and not (known_table == table or drained_at == last[1] or has_last)
 
     def _must_resend(self) -> bool:
         if self._acked is None:
@@ -273,11 +287,12 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             if next_seq < 0:
                 self._restore_offset()
-            if self._table_was_replaced(epoch, abs(next_seq) - 1) and epoch and self._must_resend():
+            last = epoch, abs(next_seq) - 1
+            if self._table_was_replaced(last) and epoch and self._must_resend():
                 self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
                 epoch = next_seq = 0
         self._offset = epoch, abs(next_seq)
-        return (epoch, abs(next_seq) - 1) if epoch else None
+        return last if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -288,6 +303,7 @@ class PostgresTables:
         epoch = batch[0].offset[0]
         if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
+        self.receipt %= 1 << _OID_BITS
         stored: set[Offset] | None = None
         with self._errors():
             while True:

@@ -688,3 +688,27 @@ def test_documented_postgres_query_gives_concurrent_readers_distinct_rows(
         assert [int(row[-1]) for row in rows] == list(range(20))
         first.execute("DELETE FROM mpq_message")
     assert "0 resent, 0 lost" in forward_once(postgres.url)
+
+
+@pytest.mark.parametrize("later", ["nothing", "confirmed batch", "unconfirmed batch"])
+def test_a_table_that_was_seen_drained_can_be_replaced(
+    schema: Schema, forward_once: ForwardOnce, later: str
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    client.execute("DELETE FROM mpq_message")
+    forward_once(url)
+    if later == "confirmed batch":
+        q.put(b"2")
+        forward_once(url)
+    elif later == "unconfirmed batch":
+        q.put(b"2")
+        with mock.patch.object(Reconciler, "confirm", side_effect=SinkRefused("stopped")):
+            forward_once(url, code=7)
+    replace_message_table(client)
+    if later == "nothing":
+        q.put(b"2")
+        assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url)
+    else:
+        assert "may have been replaced" in forward_once(url, code=7)
