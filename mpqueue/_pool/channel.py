@@ -36,6 +36,14 @@ from mpqueue._util import descriptors
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
 
+# The I/O signal number has no effect without O_ASYNC. A worker sets it to recognize its own
+# descriptors, which is several times cheaper than fstat().
+_TAG = signal.SIGWINCH
+_CLOSED = (
+    b"mpqueue: the application closed descriptor %d, which the worker needs; do not close "
+    b"inherited descriptors in a handler or an initializer\n"
+)
+
 Kind = Literal[
     "ready",
     "start_failed",
@@ -60,6 +68,19 @@ class Report(NamedTuple):
     delay: float | None = None
 
 
+def _exit_if_closed(descriptor: int) -> None:
+    """Exit if the application has closed `descriptor`, whose number it may have reused."""
+    try:
+        if fcntl.fcntl(descriptor, fcntl.F_GETSIG) == _TAG:
+            return
+    except OSError:
+        pass
+    try:
+        os.write(2, _CLOSED % descriptor)
+    finally:
+        os._exit(1)
+
+
 @dataclass
 class WorkerEnd:
     """The worker's side of a channel. `Connection` is used only to pass descriptors to a child."""
@@ -75,11 +96,14 @@ class WorkerEnd:
         if self.stdout is not None:
             os.dup2(self.stdout.fileno(), 1)
             os.set_inheritable(self.stdout.fileno(), False)
+            fcntl.fcntl(self.stdout, fcntl.F_SETSIG, _TAG)
 
     def end_output(self) -> None:
         """Mark the end of a job's output. Call this once per job, before reporting the job."""
+        _exit_if_closed(self.tokens.fileno())
         if self.stdout is not None:
-            os.write(self.stdout.fileno(), self.marker)
+            _exit_if_closed(descriptor := self.stdout.fileno())
+            os.write(descriptor, self.marker)
 
     def die_with_supervisor(self) -> None:
         """Start a process group that the kernel kills when the supervisor closes `lifeline`.
@@ -95,6 +119,7 @@ class WorkerEnd:
         if self.lifeline.poll():  # The supervisor has already died.
             os._exit(1)
         self.tokens.setblocking(True)  # The application may have set a default socket timeout.
+        fcntl.fcntl(self.tokens, fcntl.F_SETSIG, _TAG)
         for end in (self.tokens, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
 
@@ -118,6 +143,7 @@ class WorkerEnd:
 
     def send(self, report: Report) -> None:
         """Send a report to the supervisor."""
+        _exit_if_closed(self.tokens.fileno())
         self.tokens.sendall(json.dumps(report).encode() + b"\n")
 
 

@@ -121,3 +121,11 @@ def test_a_killed_get_leaves_no_fragment_in_the_pipe(tmp_path: Path) -> None:
             get.kill()
             get.wait()
             assert (get.communicate()[0], len(a)) == (BODIES[1] + b"\n", 1)
+
+
+def test_a_pipe_from_a_queue_into_itself_ends(spool: Path) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"1", b"2", b"3"])
+        with forked.Popen([*MPQUEUE, "put", q.path], stdin=subprocess.PIPE) as put:
+            forked.run([*MPQUEUE, "get", q.path, "-n", "all"], stdout=put.stdin, timeout=60)
+        assert (len(q), q.stats().items_enqueued) == (3, 6)

@@ -56,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_count(
         parser,
         "-n",
-        'get at most N items, or "all" (default: 1, or all with --follow)',
+        'get at most N items, or "all" that are queued now (default: 1, or all with --follow)',
         dest="count",
         type=_count,
     )
@@ -105,6 +105,9 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        if not (limit or follow or timeout):
+            # Stop after the items that are queued now, even if the reader keeps adding more.
+            limit = max(len(queue), 1)
         batch = FILE_BATCH if output.stdout_is_file() else BATCH
         while not limit or writer.done < limit:
             wanted = min(limit - writer.done, batch) if limit else batch

@@ -138,3 +138,20 @@ def test_a_repeated_option_is_a_usage_error(tmp_path: Path, words: str) -> None:
     done = run_cli(name, "q", option, "a", option, "b", cwd=tmp_path, text=True)
     assert done.returncode == 2
     assert "given more than once" in done.stderr
+
+
+def test_a_worker_does_not_write_to_a_reused_descriptor(rig: Rig, tmp_path: Path) -> None:
+    (tmp_path / "reuse.py").write_text(
+        "import os\n"
+        "def handle(value):\n"
+        "    os.closerange(3, 256)\n"
+        "    for _ in range(3, 256):\n"
+        "        os.open('data', os.O_WRONLY)\n"
+    )
+    (tmp_path / "data").touch()
+    rig.q.put(b"")
+    options = ["-j1", "--until-empty", "--max-attempts=1"]
+    argv = [*EXEC[:-1], "work", rig.q.path, "reuse:handle", *options]
+    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, check=False)
+    assert b"the application closed descriptor" in done.stderr
+    assert ((tmp_path / "data").read_bytes(), len(rig.q.dead)) == (b"", 1)
