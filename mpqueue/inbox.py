@@ -114,11 +114,11 @@ class Inbox:
         self._keep = keep
         self._first_new = consumer.queue.stats().next_seq
         self._acked: list[_Acked] = []
-        self._table = self._database.table(table)
+        name = self._database.table(table)
         database.require_durable(self._database, allow_weak)
-        self._database.create(
+        self._table = self._database.create(
             table,
-            f"CREATE TABLE IF NOT EXISTS {self._table} (queue TEXT NOT NULL, id TEXT NOT NULL, "
+            f"CREATE TABLE IF NOT EXISTS {name} (queue TEXT NOT NULL, id TEXT NOT NULL, "
             "seq BIGINT NOT NULL, marked_at DOUBLE PRECISION NOT NULL, settled_below BIGINT, "
             "PRIMARY KEY (queue, id))",
             self._database.index(table, "queue, settled_below"),

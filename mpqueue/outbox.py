@@ -63,8 +63,7 @@ def _create(database: Database, table: str) -> str:
         "key TEXT NOT NULL DEFAULT gen_random_uuid()::text, body BYTEA NOT NULL",
     }[database.kind]
     statement = f"CREATE TABLE IF NOT EXISTS {name} ({columns}, headers TEXT, refused TEXT)"
-    database.create(table, statement)
-    return name
+    return database.create(table, statement)
 
 
 class Outbox:

@@ -91,8 +91,12 @@ class Database(Protocol):
     def index(self, table: str, columns: str) -> str:
         """Return a statement that creates an index on the columns unless it exists."""
 
-    def create(self, table: str, *statements: str) -> None:
+    def create(self, table: str, *statements: str) -> str:
         """Run the statements in one transaction unless the table exists.
+
+        Returns:
+            The quoted name of the table with its schema, which does not depend on later changes
+            of the connection's search path.
 
         Raises:
             WeakDurability: The table exists in PostgreSQL, but is unlogged or temporary.
@@ -267,13 +271,14 @@ class Sqlite:
         name = _index_name(table, columns)
         return f'CREATE INDEX IF NOT EXISTS main.{name} ON "{table}" ({columns})'
 
-    def create(self, table: str, *statements: str) -> None:
+    def create(self, table: str, *statements: str) -> str:
         """Implement `Database.create`."""
         query = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
         if not self.read(query, [table]):
             with self.transaction():
                 for statement in statements:
                     self.run(statement)
+        return self.table(table)
 
     def _file(self) -> str:
         return next(
@@ -406,21 +411,25 @@ class Postgres:
         name = _index_name(table, columns)
         return f"CREATE INDEX IF NOT EXISTS {name} ON {self.table(table)} ({columns})"
 
-    def create(self, table: str, *statements: str) -> None:
+    def create(self, table: str, *statements: str) -> str:
         """Create the table only if it is missing, since the user may lack the CREATE privilege."""
-        query = "SELECT relpersistence::text FROM pg_class WHERE oid = to_regclass(?)"
-        found = self.read(query, [self.table(table)])
-        if found and text(found[0][0]) != "p":
+        query = (
+            "SELECT relpersistence::text, format('%s.%I', relnamespace::regnamespace, relname) "
+            "FROM pg_class WHERE oid = to_regclass(?)"
+        )
+        if not (found := self.read(query, [self.table(table)])):
+            with self.transaction():
+                # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
+                self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
+                for statement in statements:
+                    self.run(statement)
+                found = self.read(query, [self.table(table)])
+        persistence, name = map(text, found[0])
+        if persistence != "p":
             raise WeakDurability(
                 f"{table} is UNLOGGED or TEMPORARY, so a crash would empty it; use a regular table"
             )
-        if found:
-            return
-        with self.transaction():
-            # Take a lock, because concurrent CREATE ... IF NOT EXISTS statements can fail.
-            self.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + table])
-            for statement in statements:
-                self.run(statement)
+        return name
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
         """Take a session-level advisory lock."""

@@ -513,3 +513,13 @@ def test_pending_changes_are_not_committed(sqlite: Backend, q: mpqueue.Queue) ->
             assert connection.execute("SELECT * FROM effects").fetchall() == [(2,)]
             connection.rollback()
     assert sqlite.effects() == []
+
+
+def test_the_tables_do_not_depend_on_the_search_path(postgres: Backend, q: mpqueue.Queue) -> None:
+    connection = postgres.connect()
+    box = Outbox(connection)
+    q.put(b"request")
+    with q.consumer() as c, Inbox(connection, c) as inbox, inbox.once(c.reserve()):
+        connection.execute("SET LOCAL search_path = tenant")
+        box.add(b"reply")
+    assert _relayed(postgres, q) == [b"reply"]
