@@ -83,7 +83,7 @@ def recorded(function: F) -> F:
             return await function(*args, **options)
         except Exception:
             # If the put is a task of its own, the application may never retrieve the exception.
-            task: Any = asyncio.current_task()
+            task: Any = call_stack.running_loop() and asyncio.current_task()
             if task and getattr(task.get_coro(), "cr_code", None) is sys._getframe().f_code:
                 if len(puts) >= puts.prune_at:
                     puts.prune()
