@@ -104,10 +104,12 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
         fields["message"] = formatter.format(copy.copy(record))
     else:
         fields["message"] = record.getMessage()
-        fields["exc_text"] = record.exc_text or (
-            _plain.formatException(record.exc_info) if record.exc_info else None
-        )
-        fields["stack_info"] = record.stack_info
+        if record.exc_text:
+            fields["exc_text"] = record.exc_text
+        elif record.exc_info:
+            fields["exc_text"] = _plain.formatException(record.exc_info)
+        if record.stack_info is not None:
+            fields["stack_info"] = record.stack_info
     extra = known.keys() - _KNOWN
     if extra:
         fields["extra"] = {name: known[name] for name in known if name in extra}

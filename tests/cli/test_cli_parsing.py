@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import io
+import json
 import os
 import sys
 import threading
@@ -252,14 +254,15 @@ def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> No
 def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(field: str) -> None:
     def outcome(parse: Any, line: dict[str, Any]) -> object:
         try:
-            return parse(line)
+            return parse(json.dumps(line).encode())
         except framing.InvalidEntry as error:
             return str(error)
 
     uuid = "a" * 32
     ids = [f"{uuid}:{rest}" for rest in ("1:2", "01:2", "1:02", "1:-2", "1: 2", f"1:{10**19}")]
     values = [None, True, -1, 3, 1.5, 2**32, 1e30, "", "x", "\ud800", [], {"a": "b"}, {"a": 1}]
-    line = {"seq": 2, "id": ids[0], "enqueued_at": 1.5, "attempts": 0, "headers": {}, "body": "b"}
+    line = {"seq": 2, "id": ids[0], "enqueued_at": 1.7e9 + 0.1, "attempts": 0, "headers": {}}
+    line["body"] = 'a "b"\n'
+    general = functools.partial(framing.parse_json_line, export_format._from_json)
     for changed in (line | {field: value} for value in values + ids):
-        expected = outcome(export_format._from_any_json, changed)
-        assert outcome(export_format._from_json, changed) == expected, changed
+        assert outcome(export_format._from_line, changed) == outcome(general, changed), changed

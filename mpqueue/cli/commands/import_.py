@@ -128,7 +128,7 @@ def _identity(id: bytes, enqueued_at: float, body: bytes, location: bytes = b"")
     The enqueue time distinguishes items that share an ID because their queue was rolled back. The
     hash of the body distinguishes the items that a filter has made from one exported item.
     """
-    return b"%b@%b/%.3f/%x" % (id, location, enqueued_at, xxh64(body))
+    return b"%b@%b/%d/%d" % (id, location, enqueued_at * 1000, xxh64(body))
 
 
 class _Importer:

@@ -15,6 +15,7 @@ import re
 import struct
 import time
 from collections.abc import Iterator, Mapping
+from json.decoder import scanstring  # type: ignore[attr-defined]
 from typing import Any
 
 from mpqueue._model import extension, layout
@@ -26,6 +27,14 @@ KEY_WINDOW = 100_000
 
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
+_BODY = ', "body": "'
+_USUAL_START = re.compile(
+    r'\{"seq": (?:0|[1-9]\d*), "id": "((\w{32}:\d+):(0|[1-9]\d{0,18}))", '
+    r'"enqueued_at": ([1-8]\d{9}\.\d+), "attempts": (0|[1-9]\d{0,8}), '
+    rf'"headers": (\{{\}}{_BODY})?',
+    re.ASCII,
+)
+_USUAL_END = re.compile(r'(?:, "codec": "([-+\w]+)")?\}', re.ASCII)
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _SECONDS_MAX = (1 << 63) / 1e9
@@ -67,10 +76,10 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
     if form == "full":
         frames = framing.read_frames(descriptor, form, max_size + EXTENSION_MAX + 4)
         return framing.parse_batches(frames, _from_frame)
-    return framing.read_json_lines(descriptor, max_size, _from_json)
+    return framing.read_json_lines(descriptor, max_size, _from_line)
 
 
-def _from_any_json(value: Mapping[str, Any]) -> framing.Entry:
+def _from_json(value: Mapping[str, Any]) -> framing.Entry:
     entry = framing.parse_entry(value, also=_FIELDS)
     metadata = framing.Metadata(
         _origin_of(value),
@@ -85,36 +94,42 @@ def _from_any_json(value: Mapping[str, Any]) -> framing.Entry:
     )
 
 
-def _from_json(value: Mapping[str, Any]) -> framing.Entry:
-    """Convert a parsed line of an export to an entry.
+def _from_line(line: bytes) -> framing.Entry | None:
+    """Convert a line of an export to an entry. Return None if the line is blank.
 
-    A line with only the usual fields is converted here, for speed. `_from_any_json` converts or
-    rejects the others.
+    A line that has only the usual fields, spelled as `export` writes them, is converted here for
+    speed. `_from_json` converts or rejects the others.
     """
     try:
-        name, at, attempts = value["id"], value["enqueued_at"], value["attempts"]
-        headers, codec, body = value["headers"], value.get("codec"), value["body"].encode()
-        prefix, _, seq = name.rpartition(":")
-        number = int(seq)
-        origin = _packed_prefix(prefix) + number.to_bytes(8, "little")
-        ordinary = (
-            len(value) == (6 if codec is None else 7)
-            and "seq" in value
-            and f"{number}" == seq
-            and len(seq) <= 19
-            and (headers == {} or not framing.headers_problem(headers))
-            and (codec is None or type(codec) is str)
-            and type(attempts) is int
-            and 0 <= attempts < 1 << 32
-            and 0 <= at < _SECONDS_MAX
-        )
-    except (AttributeError, KeyError, OverflowError, TypeError, ValueError):
-        ordinary = False
-    if not ordinary:
-        return _from_any_json(value)
-    metadata = _new(framing.Metadata, (origin, _ns(at), 0, attempts, b""))
-    fields = body, headers or None, None, None, metadata, codec, b"", None, name.encode()
-    return _new(framing.Entry, fields)
+        text = line.decode()
+        if start := _USUAL_START.match(text):
+            name, prefix, seq, at, attempts, no_headers = start.groups()
+            headers, end = (None, start.end()) if no_headers else _headers_at(text, start.end())
+            body, end = scanstring(text, end)
+            origin = _packed_prefix(prefix) + int(seq).to_bytes(8, "little")
+            metadata = _new(framing.Metadata, (origin, _ns(float(at)), 0, int(attempts), b""))
+            codec, id = _codec_in(text[end:]), name.encode()
+            fields = body.encode(), headers, None, None, metadata, codec, b"", None, id
+            return _new(framing.Entry, fields)
+    except (ValueError, RecursionError):
+        pass
+    return framing.parse_json_line(_from_json, line)
+
+
+def _headers_at(text: str, start: int) -> tuple[dict[str, str], int]:
+    """Return the headers at `start`, and the index of the body's text. May raise ValueError."""
+    headers, end = framing.decode_prefix(text, start)
+    if not headers or framing.headers_problem(headers) or not text.startswith(_BODY, end):
+        raise ValueError(text)
+    return headers, end + len(_BODY)
+
+
+@functools.lru_cache(16)
+def _codec_in(end: str) -> str | None:
+    """Return the codec in the text after a body. Raise ValueError if there are other fields."""
+    if (found := _USUAL_END.fullmatch(end)) is None:
+        raise ValueError(end)
+    return found[1]
 
 
 @functools.lru_cache(256)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import base64
+import functools
 import itertools
 import json
 import os
@@ -27,7 +28,7 @@ SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
 
 _quote = json.encoder.encode_basestring
-_decode_prefix = json.JSONDecoder().raw_decode
+decode_prefix = json.JSONDecoder().raw_decode
 
 
 class Metadata(NamedTuple):
@@ -139,7 +140,7 @@ def read_batches(
         return parse_entry(value, key_from)
 
     if form == "jsonl":
-        return read_json_lines(descriptor, max_size, parse)
+        return read_json_lines(descriptor, max_size, functools.partial(parse_json_line, parse))
     if form == "u32":
         batches = read_frames(descriptor, form, max_size)
     else:
@@ -150,26 +151,26 @@ def read_batches(
 
 
 def read_json_lines(
-    descriptor: int, max_size: int, parse: Callable[[Mapping[str, Any]], Entry]
+    descriptor: int, max_size: int, parse: Callable[[bytes], Entry | None]
 ) -> Iterator[list[Entry]]:
-    """Like `read_batches`, but convert each JSON object with `parse`. Blank lines are ignored."""
+    """Like `read_batches`, but convert each line with `parse`, which returns None to skip it."""
     max_length = 6 * max_size + 16 * HEADERS_MAX  # An escaped byte takes up to six characters.
-    batches = _read_split(descriptor, "jsonl", max_length, max_size)
+    return parse_batches(_read_split(descriptor, "jsonl", max_length, max_size), parse)
 
-    def parse_line(line: bytes) -> Entry | None:
-        # Most lines are plain UTF-8 without surrounding whitespace. Parse them directly, because
-        # json.loads() spends a third of its time on the encoding and the whitespace.
-        try:
-            text = line.decode()
-            value, end = _decode_prefix(text)
-        except (ValueError, RecursionError):
-            pass
-        else:
-            if end == len(text) and type(value) is dict:
-                return parse(value)
-        return parse(_parse_object(line)) if line.strip() else None
 
-    return parse_batches(batches, parse_line)
+def parse_json_line(parse: Callable[[Mapping[str, Any]], Entry], line: bytes) -> Entry | None:
+    """Convert the JSON object in `line` with `parse`. Return None if the line is blank."""
+    # Most lines are plain UTF-8 without surrounding whitespace. Parse them directly, because
+    # json.loads() spends a third of its time on the encoding and the whitespace.
+    try:
+        text = line.decode()
+        value, end = decode_prefix(text)
+    except (ValueError, RecursionError):
+        pass
+    else:
+        if end == len(text) and type(value) is dict:
+            return parse(value)
+    return parse(_parse_object(line)) if line.strip() else None
 
 
 def parse_batches(
