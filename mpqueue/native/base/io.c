@@ -314,6 +314,11 @@ static ssize_t sys_pwrite(MPQ_UNUSED mpq_io *io, int fd, const void *data, size_
     return pwrite(fd, data, bytes, (off_t)offset);
 }
 
+static void sys_start_writeback(MPQ_UNUSED mpq_io *io, int fd, uint64_t offset, uint64_t bytes)
+{
+    (void)sync_file_range(fd, (off_t)offset, (off_t)bytes, SYNC_FILE_RANGE_WRITE);
+}
+
 static int sys_datasync(MPQ_UNUSED mpq_io *io, int fd)
 {
     return fdatasync(fd);
@@ -530,6 +535,7 @@ const struct mpq_io mpq_io_system = {
     .pread = sys_pread,
     .pwrite = sys_pwrite,
     .data_end = sys_data_end,
+    .start_writeback = sys_start_writeback,
     .datasync = sys_datasync,
     .sync = sys_sync,
     .map = sys_map,

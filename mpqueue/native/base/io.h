@@ -54,6 +54,9 @@ struct mpq_io {
     /* Returns the offset, at least `from`, after which the file contains only holes. Returns
      * UINT64_MAX if the filesystem cannot tell. */
     uint64_t (*data_end)(mpq_io *io, int fd, uint64_t from);
+    /* Starts writing a range of the file to disk, and does not wait. This is only a hint, like the
+     * kernel's own background writeback. A later sync reports any error. */
+    void (*start_writeback)(mpq_io *io, int fd, uint64_t offset, uint64_t bytes);
     int (*datasync)(mpq_io *io, int fd);
     int (*sync)(mpq_io *io, int fd); /* also accepts a directory */
     /* ---- mappings */

@@ -170,9 +170,10 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
 #define READ_AHEAD_BYTES (8u << 20)
 #define READ_AHEAD_STEP (128u << 10)
 
-void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
+/* Requests the pages after `offset`. Returns true if they include the last visible one. */
+static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *segment,
+                          uint64_t offset)
 {
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t visible = MPQ_POSITION_GEN(consumer->limit) == segment->generation
                                  ? MPQ_POSITION_OFF(consumer->limit)
                                  : segment->bytes;
@@ -191,6 +192,24 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
         segment->prefetched = to;
     }
     segment->read_ahead = mpq_max64(all ? end : to - READ_AHEAD_BYTES / 2, offset + 1);
+    return all;
+}
+
+void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t generation = segment->generation + 1;
+    if (!request_pages(consumer, segment, offset) ||
+        generation >= MPQ_POSITION_GEN(consumer->limit))
+        return;
+    /* Keep the disk busy while the scan reads the rest of this segment. If the next segment cannot
+     * be mapped, the scan reports that when it gets there. */
+    struct mpq_segment *next = mpq_segment_acquire(consumer->queue, generation, NULL);
+    if (next != NULL && next->read_ahead == 0) {
+        (void)request_pages(consumer, next, MPQ_SEGMENT_FIRST);
+        next->read_ahead = 0; /* Call this function again when the scan enters that segment. */
+    }
+    mpq_segment_release(next);
 }
 
 static enum step step(struct mpq_consumer *consumer, struct mpq_scan_result *out,

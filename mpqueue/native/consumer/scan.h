@@ -32,7 +32,8 @@ static inline void mpq_scan_publish(const struct mpq_consumer *consumer)
 }
 
 /* Prefetches a limited range of the segment's pages from `offset` on, but not beyond
- * consumer->limit. Sets segment->read_ahead to the offset at which to call it again. */
+ * consumer->limit. Near the end of the segment, also prefetches the next one. Sets
+ * segment->read_ahead to the offset at which to call this function again. */
 void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, uint64_t offset);
 
 #endif

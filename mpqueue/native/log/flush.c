@@ -44,6 +44,8 @@
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (256u << 10)
+/* The first chunk starts here, so that a queue with only a few small items writes nothing ahead. */
+#define WRITE_AHEAD_START (MPQ_SEGMENT_FIRST + 2 * MPQ_PAGE)
 /* If more calls than this are active on a handle, is_contended() returns true. The value allows for
  * two putting threads and one waiting consumer. */
 #define UNCONTENDED_CALLS 3
@@ -203,17 +205,20 @@ void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
 }
 
 /* Returns the offset at which a flush of the bytes [from, to) should end, which is normally `to`.
- * The file is divided into chunks of up to WRITE_AHEAD_BYTES. If a small flush crosses into a new
- * chunk, this function marks the rest of that chunk dirty and returns the chunk's end. The first
- * write to a preallocated block makes the filesystem commit its journal, so writing a whole chunk
- * at once avoids that commit in most flushes. */
+ * From WRITE_AHEAD_START on, the file is divided into chunks of up to WRITE_AHEAD_BYTES. If a small
+ * flush crosses into a new chunk, this function marks the rest of that chunk dirty and returns the
+ * chunk's end. The first write to a preallocated block makes the filesystem commit its journal, so
+ * writing a whole chunk at once avoids that commit in most flushes. */
 static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     const uint64_t chunk =
         mpq_min64(WRITE_AHEAD_BYTES, segment->bytes / 2) & ~(uint64_t)(MPQ_PAGE - 1);
-    if (chunk == 0 || to <= from || to - from > chunk / 4 || from / chunk == to / chunk)
+    if (chunk == 0 || to <= from || to - from > chunk / 4 || to < WRITE_AHEAD_START)
         return to;
-    const uint64_t end = mpq_min64((to / chunk + 1) * chunk, segment->bytes);
+    const uint64_t boundary = to - (to - WRITE_AHEAD_START) % chunk;
+    if (from >= boundary)
+        return to;
+    const uint64_t end = mpq_min64(boundary + chunk, segment->bytes);
     mpq_redirty(segment, (to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), end);
     return end;
 }

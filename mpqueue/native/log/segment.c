@@ -564,6 +564,8 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     uint8_t *base = io->map(io, fd, MPQ_SEGMENT_FIRST, true);
     if (base == NULL)
         return -1;
+    /* Readahead would cache zeros, and data_end() would then mistake a new file for a used one. */
+    (void)io->advise(io, base, MPQ_SEGMENT_FIRST, MADV_RANDOM);
     const uint64_t hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0);
     uint8_t *const copies[2] = {base + MPQ_SEGMENT_HEADER_A, base + MPQ_SEGMENT_HEADER_B};
     for (int i = 0; i < 2; i++) {

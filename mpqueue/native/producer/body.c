@@ -18,7 +18,27 @@
 #include <string.h>
 
 #include "base/names.h"
+#include "log/flush.h"
 #include "log/segment.h"
+
+/* If the put will wait for the disk, the body is written in pieces, and the disk starts on each
+ * piece while the next one is copied. The last piece is left to the flush. */
+static bool write_pieces(struct mpq_queue *queue, int fd, uint64_t offset, const uint8_t *body,
+                         size_t length)
+{
+    mpq_io *io = queue->io;
+    const uint64_t end = offset + length;
+    for (uint64_t from = offset, to; from < end; from = to) {
+        to = (from / MPQ_BODY_PIECE_BYTES + 1) * MPQ_BODY_PIECE_BYTES;
+        if (to > end || length < MPQ_BODY_PIECE_BYTES || !mpq_visible_is_durable(queue))
+            to = end;
+        if (mpq_io_write(io, fd, body + (from - offset), to - from, from) != 0)
+            return false;
+        if (to < end)
+            io->start_writeback(io, fd, from, to - from);
+    }
+    return true;
+}
 
 static bool write_to_file(struct mpq_queue *queue, const struct mpq_segment *segment,
                           uint64_t offset, const void *body, size_t length)
@@ -32,7 +52,7 @@ static bool write_to_file(struct mpq_queue *queue, const struct mpq_segment *seg
     struct stat now;
     const bool written = io->fstat(io, fd, &now) == 0 && now.st_ino == segment->inode &&
                          now.st_dev == segment->device && (uint64_t)now.st_size >= segment->bytes &&
-                         mpq_io_write(io, fd, body, length, offset) == 0;
+                         write_pieces(queue, fd, offset, body, length);
     io->close(io, fd);
     return written;
 }

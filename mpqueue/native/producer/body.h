@@ -9,6 +9,9 @@
  * than the page faults that they avoid. */
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
+/* The unit in which a larger body is written if the put will wait for the disk. */
+#define MPQ_BODY_PIECE_BYTES (1u << 20)
+
 /* Stores `length` bytes at `offset` in a segment. The caller has claimed that range, has armed a
  * SIGBUS guard and does not hold the header lock. */
 void mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,

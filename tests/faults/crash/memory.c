@@ -9,6 +9,8 @@
 #include <string.h>
 #include <unistd.h>
 
+#pragma GCC diagnostic ignored "-Wunused-parameter" /* Many calls need no simulation. */
+
 #define EPOCH_NS 1700000000000000000ULL
 #define PAGE 4096u
 
@@ -421,8 +423,6 @@ static int memory_fstat(mpq_io *io, int fd, struct stat *out)
 
 static int memory_statfs(mpq_io *io, int fd, struct statfs *out)
 {
-    (void)io;
-    (void)fd;
     memset(out, 0, sizeof *out);
     out->f_type = 0x01021994; /* tmpfs */
     return 0;
@@ -430,13 +430,11 @@ static int memory_statfs(mpq_io *io, int fd, struct statfs *out)
 
 static int memory_chmod(mpq_io *io, int fd, mode_t mode)
 {
-    (void)io, (void)fd, (void)mode;
     return 0;
 }
 
 static int memory_tag(mpq_io *io, int fd, int value)
 {
-    (void)io, (void)fd, (void)value;
     return 0;
 }
 
@@ -475,7 +473,6 @@ static ssize_t memory_pwrite(mpq_io *io, int fd, const void *data, size_t bytes,
 
 static int memory_sync(mpq_io *io, int fd)
 {
-    (void)fd;
     self(io)->syncs++;
     return 0;
 }
@@ -520,7 +517,6 @@ static void *memory_map(mpq_io *io, int fd, size_t bytes, bool writable)
 static int memory_unmap(mpq_io *io, void *address, size_t bytes)
 {
     struct memory *w = self(io);
-    (void)bytes;
     for (int i = 0; i < MEMORY_SLOTS; i++)
         if (w->maps[i].address == address) {
             struct memory_file *file = w->maps[i].file;
@@ -535,15 +531,17 @@ static int memory_unmap(mpq_io *io, void *address, size_t bytes)
     return -1;
 }
 
+static void memory_start_writeback(mpq_io *io, int fd, uint64_t offset, uint64_t bytes)
+{
+}
+
 static int memory_advise(mpq_io *io, void *address, size_t bytes, int advice)
 {
-    (void)io, (void)address, (void)bytes, (void)advice;
     return 0;
 }
 
 static uint64_t memory_data_end(mpq_io *io, int fd, uint64_t from)
 {
-    (void)io, (void)fd, (void)from;
     return UINT64_MAX;
 }
 
@@ -601,7 +599,6 @@ static int memory_futex_wait(mpq_io *io, _Atomic uint32_t *word, uint32_t value,
 
 static int memory_futex_wake(mpq_io *io, _Atomic uint32_t *word, int count)
 {
-    (void)io;
     (void)word;
     (void)count;
     return 0;
@@ -615,7 +612,6 @@ static void *memory_sem_open(mpq_io *io, const char *name)
 
 static int memory_sem_close(mpq_io *io, void *sem)
 {
-    (void)io;
     (void)sem;
     return 0;
 }
@@ -629,7 +625,6 @@ static int memory_sem_wait(mpq_io *io, void *sem, uint64_t ns)
 
 static int memory_sem_post(mpq_io *io, void *sem)
 {
-    (void)io;
     (void)sem;
     return 0;
 }
@@ -678,7 +673,6 @@ static void memory_free(mpq_io *io, void *memory)
 
 static int memory_spawn(mpq_io *io, pthread_t *thread, void *(*run)(void *), void *arg)
 {
-    (void)io;
     (void)thread;
     (void)run;
     (void)arg;
@@ -707,6 +701,7 @@ void memory_start(struct memory *w, uint64_t seed)
         .pread = memory_pread,
         .pwrite = memory_pwrite,
         .data_end = memory_data_end,
+        .start_writeback = memory_start_writeback,
         .datasync = memory_sync,
         .sync = memory_sync,
         .map = memory_map,

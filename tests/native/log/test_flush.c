@@ -1,5 +1,5 @@
 /* test_flush.c - Test that a group commit wakes its followers, and that a producer whose item it
- * did not cover leads the next flush.
+ * did not cover leads the next flush. Also test that a flush writes ahead in a new file.
  *
  * The followers' wait timeout is extended, so a lost wakeup hangs the test. */
 #include <pthread.h>
@@ -60,8 +60,42 @@ static void every_follower_is_woken(void)
     fixture_remove(&fixture);
 }
 
+static size_t longest_msync;
+
+static int record_msync(mpq_io *io, void *address, size_t bytes)
+{
+    longest_msync = bytes > longest_msync ? bytes : longest_msync;
+    return mpq_io_system.msync(io, address, bytes);
+}
+
+static uint64_t only_holes(MPQ_UNUSED mpq_io *io, MPQ_UNUSED int fd, uint64_t from)
+{
+    return from;
+}
+
+static void a_new_file_is_written_ahead_after_its_first_pages(void)
+{
+    static const uint8_t page[MPQ_PAGE];
+    fixture_make(&fixture);
+    table = mpq_io_system;
+    table.msync = record_msync;
+    table.data_end = only_holes;
+    args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.options.segment_size = 1u << 20;
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    put_ok(queue, "a", 1);
+    put_ok(queue, page, sizeof page);
+    CHECK(longest_msync < 32u << 10);
+    put_ok(queue, page, sizeof page);
+    CHECK(longest_msync > 256u << 10);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
+    RUN(a_new_file_is_written_ahead_after_its_first_pages);
     RUN(every_follower_is_woken);
     return 0;
 }

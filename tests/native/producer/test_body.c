@@ -17,6 +17,7 @@ static struct mpq_consumer *consumer;
 static uint8_t body[BYTES];
 static enum { PLAIN, CHANGE_SOURCE, FAIL_HALFWAY } behavior;
 static unsigned large_writes;
+static uint64_t early_bytes;
 
 static ssize_t write_body(mpq_io *table, int fd, const void *data, size_t bytes, uint64_t offset)
 {
@@ -33,11 +34,18 @@ static ssize_t write_body(mpq_io *table, int fd, const void *data, size_t bytes,
     return behavior == FAIL_HALFWAY ? -1 : written;
 }
 
+static void start_writeback(mpq_io *table, int fd, uint64_t offset, uint64_t bytes)
+{
+    early_bytes += bytes;
+    mpq_io_system.start_writeback(table, fd, offset, bytes);
+}
+
 static void start(uint32_t durability)
 {
     fixture_make(&fixture);
     io = mpq_io_system;
     io.pwrite = write_body;
+    io.start_writeback = start_writeback;
     struct mpq_open_args args = fixture_args(&fixture, durability);
     args.options.segment_size = SEGMENT;
     args.io = &io;
@@ -80,6 +88,27 @@ static void a_failed_write_falls_back_to_the_mapping(void)
     put_and_expect('a');
     CHECK_EQ(large_writes, 1);
     end();
+}
+
+static uint64_t bytes_written_early_under(uint32_t durability)
+{
+    static uint32_t words[5 * MPQ_BODY_PIECE_BYTES / 8]; /* two and a half pieces */
+    for (uint32_t i = 0; i < sizeof words / sizeof *words; i++)
+        words[i] = i;
+    start(durability);
+    early_bytes = 0;
+    put_ok(queue, words, sizeof words);
+    const struct mpq_item item = reserve_ok(consumer);
+    CHECK(item.length == sizeof words && memcmp(item.body, words, sizeof words) == 0);
+    ack_ok(consumer, &item);
+    end();
+    return early_bytes;
+}
+
+static void writeback_starts_early_only_if_the_put_waits_for_the_disk(void)
+{
+    CHECK(bytes_written_early_under(MPQ_DURABILITY_GROUP) > MPQ_BODY_PIECE_BYTES);
+    CHECK_EQ(bytes_written_early_under(MPQ_DURABILITY_NONE), 0);
 }
 
 static void a_truncated_segment_is_not_extended(void)
@@ -125,6 +154,7 @@ int main(void)
 {
     RUN(the_checksum_covers_the_stored_bytes_if_the_source_changes);
     RUN(a_failed_write_falls_back_to_the_mapping);
+    RUN(writeback_starts_early_only_if_the_put_waits_for_the_disk);
     RUN(a_truncated_segment_is_not_extended);
     RUN(files_with_large_bodies_are_reused_only_if_they_are_never_flushed);
     return 0;
