@@ -118,7 +118,7 @@ def _transfer(directory: Path, items: int) -> dict[str, float]:
 
 def _json_lines(options: harness.Options) -> harness.Report:
     rows: dict[str, harness.Row] = {}
-    for _ in range(min(options.rounds, 5)):
+    for _ in range(options.rounds):
         startup = _transfer(options.directory, 0)
         for name, seconds in _transfer(options.directory, ITEMS).items():
             row = rows.setdefault(name, harness.Row(name, []))

@@ -1,6 +1,7 @@
 """Compare durable 4 KB puts into a new queue with SQLite, on filesystems that have a journal.
 
 The first write to a preallocated block costs a journal commit, so a new queue is the worst case.
+"write + fdatasync" is an upper bound: it overwrites a file that was zeroed before the measurement.
 The filesystems are created on loop devices, which needs root, mkfs.ext4 and mkfs.xfs.
 """
 
@@ -21,8 +22,9 @@ import harness
 from systems import load
 
 BODY = os.urandom(4096)
+RECORD = bytes(64) + BODY  # an item with a header, like a frame of mpqueue
 ITEMS = 2000
-TURN = 100  # The two contenders alternate after this many items.
+TURN = 100  # The contenders alternate after this many items.
 
 
 @contextmanager
@@ -57,12 +59,22 @@ def _round(directory: Path) -> list[float]:
     with (
         mpqueue.Queue(directory / "queue") as q,
         closing(sqlite3.connect(directory / "db", isolation_level=None)) as db,
+        open(directory / "file", "wb", buffering=0) as file,
     ):
+        for _ in range(ITEMS + ITEMS // 10):  # Small writes keep the page cache's units small.
+            file.write(bytes(4096))
+        os.fsync(file.fileno())
+        file.seek(0)
         db.execute("PRAGMA journal_mode=WAL")
         db.execute("PRAGMA synchronous=FULL")
         db.execute("CREATE TABLE items (id INTEGER PRIMARY KEY, body BLOB)")
         insert = "INSERT INTO items (body) VALUES (?)"
-        rates = _rates(lambda: q.put(BODY), lambda: db.execute(insert, (BODY,)))
+
+        def overwrite() -> None:
+            file.write(RECORD)
+            os.fdatasync(file.fileno())
+
+        rates = _rates(lambda: q.put(BODY), lambda: db.execute(insert, (BODY,)), overwrite)
     mpqueue.destroy(directory / "queue")
     shutil.rmtree(directory)
     return rates
@@ -75,12 +87,14 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
             print(f"skipping {kind}: it needs root and mkfs.{kind}", file=sys.stderr)
             continue
         with _mounted(kind, options.directory) as point:
-            ours, sqlite = zip(*(_round(point / "run") for _ in range(options.rounds)), strict=True)
-        rows = [harness.Row("mpqueue", list(ours)), harness.Row("SQLite WAL FULL", list(sqlite))]
+            rates = zip(*(_round(point / "run") for _ in range(options.rounds)), strict=True)
+        names = "mpqueue", "SQLite WAL FULL", "write + fdatasync"
+        rows = [harness.Row(name, list(each)) for name, each in zip(names, rates, strict=True)]
         report = harness.Report(
             f"Durable puts of 4 KB into a new queue, {kind} with a journal", rows
         )
-        report.ratio(f"journal/{kind}", "relative to SQLite", *(row.name for row in rows))
+        report.ratio(f"journal/{kind}", "relative to SQLite", names[0], names[1])
+        report.ratio(f"journal/{kind}/limit", "upper bound relative to SQLite", names[2], names[1])
         yield report
 
 

@@ -5,6 +5,7 @@ Every queue is new and has default options apart from its durability policy.
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -70,17 +71,47 @@ class _HashAndWrite(systems.System):
             yield
 
 
+class _HashAndCopy(systems.System):
+    """An upper bound for a queue with checksums. The two processes share nothing."""
+
+    name = "copy + XXH64"
+    note = "upper bound"
+
+    def __init__(self, body: bytes) -> None:
+        self.body = body
+
+    def produce(self, count: int) -> Iterator[None]:
+        xxh64: Any = load("xxhash").xxh64_intdigest
+        slots = [memoryview(bytearray(self.body)) for _ in range(10)]  # as large as faster-fifo's
+        yield
+        for slot in itertools.islice(itertools.cycle(slots), count):
+            slot[:] = self.body
+            xxh64(slot)
+        yield
+
+    def consume(self, count: int) -> Iterator[None]:
+        xxh64: Any = load("xxhash").xxh64_intdigest
+        slots = [bytearray(self.body) for _ in range(10)]
+        yield
+        for slot in itertools.islice(itertools.cycle(slots), count):
+            xxh64(slot)
+            bytes(slot)
+        yield
+
+
 def _compare(
-    options: harness.Options, title: str, ours: systems.System, other: systems.System, items: int
+    options: harness.Options, title: str, items: int, other: systems.System, *ours: systems.System
 ) -> harness.Report:
-    """Run a fixed number of items through both systems. A consumer runs if `other` has one."""
+    """Run a fixed number of items through each system. A consumer runs if `other` has one."""
     consumers = int(isinstance(other, _FasterFifo))
-    contenders = harness.available(ours, other)
+    contenders = harness.available(*ours, other)
     report = harness.Report(title, [harness.Row(each.name, [], each.note) for each in contenders])
     for _ in range(options.rounds):
         for row, system in zip(report.rows, contenders, strict=True):
             row.rates.append(harness.run_once(system, 1, consumers, items, options.directory))
-    report.ratio(f"large/{title}", f"relative to {other.name}", ours.name, other.name)
+    for each in ours:
+        label = f"{each.name} relative to {other.name}"
+        report.ratio(f"large/{title}/{each.name}", label, each.name, other.name)
     return report
 
 
@@ -127,10 +158,11 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
     """Report the transfer of large items, durable puts of them, and a drain from the disk."""
     frame, photo = os.urandom(FRAME), os.urandom(100_000)
     title = "Items of 6 MB, 1 producer -> 1 consumer"
-    yield _compare(options, title, _Mpqueue("none", frame), _FasterFifo(frame), 200)
+    ours = _Mpqueue("none", frame), _HashAndCopy(frame)
+    yield _compare(options, title, 200, _FasterFifo(frame), *ours)
     for label, body, items in ("100 KB", photo, 1000), ("6 MB", frame, 30):
         title = f"Durable puts of {label}"
-        yield _compare(options, title, _Mpqueue("group", body), _HashAndWrite(body), items)
+        yield _compare(options, title, items, _HashAndWrite(body), _Mpqueue("group", body))
     yield _cold(options)
 
 

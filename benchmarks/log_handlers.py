@@ -1,8 +1,10 @@
 """Measure QueueHandler under the default policy, and QueueListener, each by itself.
 
-Every log call of the first comparison waits for the disk. In the second, each listener writes a
-backlog to a FileHandler. The standard listener's records are already pickled and wait in a
-multiprocessing.Queue, which another process keeps full.
+Every log call of the first comparison waits for the disk. Its "bare put" rows replace the handler
+with a put of a constant body, which shows how far the GIL lets any handler scale.
+
+In the second comparison, each listener writes a backlog to a FileHandler. The standard listener's
+records are already pickled and wait in a multiprocessing.Queue, which another process keeps full.
 """
 
 from __future__ import annotations
@@ -23,9 +25,13 @@ BACKLOG = 10_000
 RECORD = logging.LogRecord("app", logging.INFO, "app.py", 1, "order 17 of somebody", None, None)
 
 
-def _log(path: Path, threads: int, seconds: float) -> float:
-    logger, handler = logging.Logger("app"), load("mpqueue.logging").QueueHandler(path)
+def _log(path: Path, threads: int, seconds: float, *, encode: bool = True) -> float:
+    module = load("mpqueue.logging")
+    logger, handler = logging.Logger("app"), module.QueueHandler(path)
     logger.addHandler(handler)
+    if not encode:
+        body = module.encode(RECORD)
+        handler.handle = lambda _record: handler.queue.put(body)
 
     def work() -> None:
         while time.perf_counter() - started < seconds:
@@ -91,13 +97,18 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Report records per second."""
     one, many = harness.Row("1 thread", []), harness.Row("16 threads", [])
     ours, theirs = harness.Row("mpqueue.logging", []), harness.Row("logging.handlers", [])
+    bare_one, bare_many = (harness.Row(f"{row.name}, bare put", []) for row in (one, many))
     for _ in range(options.rounds):
+        for row, threads in (bare_one, 1), (bare_many, 16):
+            path = options.directory / "calls"
+            row.rates.append(_log(path, threads, options.seconds, encode=False))
         one.rates.append(_log(options.directory / "calls", 1, options.seconds))
         many.rates.append(_log(options.directory / "calls", 16, options.seconds))
         ours.rates.append(_ours(options.directory))
         theirs.rates.append(_standard(options.directory))
-    calls = harness.Report("Durable log calls", [one, many])
+    calls = harness.Report("Durable log calls", [one, many, bare_one, bare_many])
     calls.ratio("log_handlers/threads", "16 threads relative to 1", many.name, one.name)
+    calls.ratio("log_handlers/threads/limit", "upper bound of that", bare_many.name, bare_one.name)
     listeners = harness.Report("QueueListener with a FileHandler", [ours, theirs])
     listeners.ratio("log_handlers/listener", f"relative to {theirs.name}", ours.name, theirs.name)
     return [calls, listeners]

@@ -7,6 +7,7 @@ The second sends pickled dicts from one process to another.
 from __future__ import annotations
 
 import multiprocessing
+import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -136,10 +137,32 @@ class Standard(_Dicts):
         yield
 
 
+class PickleOnly(systems.System):
+    """An upper bound for any queue: the two processes pickle and unpickle, but share nothing."""
+
+    name = "pickle alone"
+    note = "upper bound"
+
+    def produce(self, count: int) -> Iterator[None]:
+        yield
+        for _ in range(count):
+            pickle.dumps(EVENT, 5)
+        yield
+
+    def consume(self, count: int) -> Iterator[None]:
+        body = pickle.dumps(EVENT, 5)
+        yield
+        for _ in range(count):
+            pickle.loads(body)
+        yield
+
+
 def _dicts(options: harness.Options) -> harness.Report:
-    rows = harness.interleave([Mpqueue(), Standard()], options, producers=1, consumers=1)
+    contenders = [Mpqueue(), Standard(), PickleOnly()]
+    rows = harness.interleave(contenders, options, producers=1, consumers=1)
     report = harness.Report("Pickled dicts, 1 producer, 1 consumer", rows)
     report.ratio("task_done/dicts", f"relative to {Standard.name}", Mpqueue.name, Standard.name)
+    report.ratio("task_done/dicts/limit", "upper bound of that", PickleOnly.name, Standard.name)
     return report
 
 
