@@ -1,7 +1,7 @@
 """Run the main benchmarks and write their results to benchmarks/results.
 
 <date>-<machine>.json contains every measurement, <date>-<machine>.md summarizes them, and
-growth.svg is the chart on the performance page. A run takes about 10 minutes on an idle machine.
+growth.svg is the chart on the performance page. A run takes about 15 minutes on an idle machine.
 It does not include overview.py, pool.py, forwarding.py, stores.py or logging_queue.py.
 
 To run one benchmark without changing the stored results, run its script, such as latency.py.
