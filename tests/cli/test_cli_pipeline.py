@@ -129,3 +129,12 @@ def test_a_pipe_from_a_queue_into_itself_ends(spool: Path) -> None:
         with forked.Popen([*MPQUEUE, "put", q.path], stdin=subprocess.PIPE) as put:
             forked.run([*MPQUEUE, "get", q.path, "-n", "all"], stdout=put.stdin, timeout=60)
         assert (len(q), q.stats().items_enqueued) == (3, 6)
+
+
+def test_put_does_not_discard_a_deduplication_key(spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool, key_window=100) as q:
+        q.put(b"pay", key="order-17")
+        argv = [*MPQUEUE, "put", str(tmp_path / "new"), "--jsonl"]
+        with forked.Popen(argv, stdin=subprocess.PIPE) as put:
+            forked.run([*MPQUEUE, "get", q.path, "--jsonl"], stdout=put.stdin)
+        assert (put.returncode, len(q)) == (2, 1)

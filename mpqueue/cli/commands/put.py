@@ -210,10 +210,7 @@ def run(args: argparse.Namespace) -> int:
                     body = framing.read_whole(file.fileno(), max_size)
                 batches = iter([[framing.Entry(body, None, key)]])
             elif batches is None:
-                keyed = bool(queue.options.key_window)
-                batches = framing.read_batches(
-                    sys.stdin.fileno(), form, max_size, key_from, keyed, own
-                )
+                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from, own)
             stdin = sys.stdin.fileno() if args.file is None else None
             for entries in framing.decodable(batches, queue.options.codec, stdin):
                 if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):

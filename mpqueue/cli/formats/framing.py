@@ -109,7 +109,6 @@ def read_batches(
     form: str,
     max_size: int = FRAME_MAX,
     key_from: str | None = None,
-    deduplicating: bool = False,
     own: tuple[str, ...] = (),
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
@@ -122,8 +121,8 @@ def read_batches(
         max_size: The queue's item size limit in bytes. It is used to bound memory use, so a larger
             item is not always rejected here.
         key_from: The delimiter after each line's deduplication key, or the key's JSON field.
-        deduplicating: Whether the queue has a key_window. If so, and `key_from` is None, a JSON
-            line with a deduplication key is rejected, because the key would be discarded.
+            If it is None, a JSON line with a deduplication key is rejected, because the key would
+            be discarded.
         own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
 
     Raises:
@@ -131,7 +130,7 @@ def read_batches(
     """
 
     def parse(value: Mapping[str, Any]) -> Entry:
-        if deduplicating and key_from is None and value.keys() & {"key", "key_base64"}:
+        if key_from is None and value.keys() & {"key", "key_base64"}:
             raise InvalidEntry(
                 "has a deduplication key, which would be discarded (use `mpqueue import`)"
             )
