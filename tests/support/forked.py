@@ -30,7 +30,7 @@ _SERVER = Path(__file__).with_name("forked_server.py")
 _PR_SET_CHILD_SUBREAPER = 36
 _READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LC_|LANG$|TZ$")
 _DEPENDS_ON_IMPORT_ORDER = re.compile(
-    r"atexit\.register|register_at_fork|sys\.modules|meta_path|gevent"
+    r"atexit\.register|register_at_fork|sys\.modules|meta_path|sys\.path = |gevent"
 )
 _STREAMS = ("stdin", "stdout", "stderr")
 _OPTIONS = ("cwd", "env", "text", "bufsize", "start_new_session", "preexec_fn")
