@@ -99,8 +99,8 @@ class Scan:
     def skip_below(self, seq: int) -> None:
         """Allow the scan to replace the frames below `seq` with SKIPPED placeholders.
 
-        The call has no effect if there may be held items and `seq` is below the ack window. It may
-        also be made during the scan. Missing segments are still reported.
+        You can call this method during the scan. The call is ignored if `seq` is below the window
+        start and held items may exist there. Missing segments are still reported.
         """
         acks = self._source.acks
         if acks.held_items == 0 or seq >= acks.window_start:

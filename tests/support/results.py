@@ -1,6 +1,6 @@
 """Regenerate the results table in docs/reliability.md from the log of a complete CI run.
 
-Usage: MPQ_FULL=1 .ci/run >LOG 2>&1 && python tests/support/results.py LOG
+Usage: .ci/run >LOG 2>&1 && python tests/support/results.py LOG
 
 Run it in the checkout that produced the log, because the table names that checkout's core.
 """
@@ -59,7 +59,10 @@ def main() -> None:
     except (OSError, ValueError) as error:
         sys.exit(str(error))
     core = _git("rev-parse", "--short=10", f"HEAD:{CORE}")
-    caption = f"Core `{core}` (`git rev-parse HEAD:{CORE}`) had no violations in:"
+    caption = (
+        f"These runs found no violation of a guarantee. They tested the Git tree `{core}` of the\n"
+        f"C core, as printed by `git rev-parse HEAD:{CORE}`."
+    )
     PAGE.write_text(f"{PAGE.read_text().partition(MARKER)[0]}{MARKER}\n{caption}\n\n{results}")
 
 

@@ -144,7 +144,7 @@ def _locked(descriptor: int, offset: int, length: int) -> bool:
 
 
 def _find_lock(descriptor: int, offset: int, length: int) -> int:
-    """Return the offset of an announcement in the range, or 0 if there is none."""
+    """Return the offset of a lock that another command holds in this range of the pipe, or 0."""
     query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0)
     try:
         kind, _, start, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))

@@ -191,8 +191,9 @@ struct mpq_roll {
     uint64_t durable_position; /* durable watermark at the time of the roll */
     uint64_t entered_at; /* when the tail moved into this segment, in ns since 1970 */
     /* Set to 1 if the segment's file stays on disk after the window start has passed it, because it
-     * has held items or will be reused. The flag shows that later segments may have been reclaimed
-     * before this one. Recovery reads this field only if the cursor file is lost. */
+     * has held items or will be reused. Segments with higher numbers may then have been reclaimed
+     * already. Recovery reads this field only if the cursor file is lost, to avoid reporting those
+     * segments as missing. */
     uint64_t detached;
     /* The number of bytes of a trimmed segment that count toward max_segments, or 0 if the segment
      * was never trimmed. Trimming frees the disk blocks of a segment's resolved frames. */
