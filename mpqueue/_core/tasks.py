@@ -25,6 +25,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import get_ident
@@ -209,7 +210,17 @@ class Tasks(FastTasks):
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
         _instances.add(self)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        try:
+            self._close_consumer()
+            self.warn_unacked()
+        except (AttributeError, TypeError):
+            # After gc.freeze(), an exiting interpreter can set the modules' globals to None before
+            # it frees this object. warn_at_exit() has already reported the unacked items.
+            if not is_finalizing():
+                raise
+
+    def _close_consumer(self) -> None:
         # Close the consumer before its items are deallocated. Otherwise each item would be nacked
         # and reported as dropped.
         try:
@@ -222,7 +233,6 @@ class Tasks(FastTasks):
                 self.consumer.close()
         except ReferenceError:  # The StoreQueue was collected first.
             self.consumer.closed = True
-        self.warn_unacked()
 
     def warn_unacked(self) -> None:
         """Warn once if items from get() are unacked and will therefore be redelivered.
