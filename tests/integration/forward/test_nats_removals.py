@@ -354,7 +354,7 @@ def test_snapshot_that_is_restored_into_a_running_server_and_purged_causes_a_res
 
     create_stream(nats, 1)
     if nats.call(version) < (2, 15):
-        pytest.skip("NATS before 2.15 does not show that a stream was restored")
+        pytest.skip("NATS before 2.15 may not show that a stream was restored")
     stream, chunks = nats.call(take_snapshot)
     open_queue().put_many([b"1", b"2"])
     forward_once(nats.url)
