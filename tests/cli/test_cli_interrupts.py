@@ -20,6 +20,7 @@ import pytest
 
 import forked
 import mpqueue
+from mpqueue._util import linux
 
 MPQUEUE = [sys.executable, "-P", "-m", "mpqueue"]
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -157,19 +158,18 @@ def test_a_signal_to_the_whole_group_is_silent(
         assert lines == [], stderr
         # A signal during interpreter shutdown kills the process. A shell reports the same status.
         assert process.returncode in (128 + number, 0, -number), stderr
-        while twice and _group_exists(process.pid):
-            pass  # Wait for init to reap the killed children.
-        with pytest.raises(ProcessLookupError):
-            os.killpg(process.pid, 0)
+        while twice and _running_members(process.pid):
+            pass  # A second signal kills the children without waiting for them.
+        assert _running_members(process.pid) == []
     assert twice or os.listdir(tmp_path) == ["queue"]
 
 
-def _group_exists(group: int) -> bool:
-    try:
-        os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    return True
+def _running_members(group: int) -> list[linux.Process]:
+    """Return the processes of a group, except zombies.
+
+    A child that the signal kills while it is being started stays a zombie until init reaps it.
+    """
+    return [each for each in linux.processes() if each.group == group and each.state not in "ZX"]
 
 
 def test_interrupted_put_reports_the_exact_item_count(path: str) -> None:
