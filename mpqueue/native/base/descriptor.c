@@ -43,6 +43,12 @@ int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor)
     return is_ours(io, descriptor, fd) ? fd : -1;
 }
 
+int mpq_descriptor_stat(mpq_io *io, const struct mpq_descriptor *descriptor, struct stat *out)
+{
+    const int fd = atomic_load(&descriptor->number);
+    return fd >= 0 && io->fstat(io, fd, out) == 0 && same_file(descriptor, out) ? 0 : -1;
+}
+
 int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dirfd,
                           const char *name, int flags)
 {

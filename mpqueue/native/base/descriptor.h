@@ -18,6 +18,9 @@ struct mpq_descriptor {
 int mpq_descriptor_adopt(mpq_io *io, struct mpq_descriptor *descriptor, int fd);
 /* Returns the stored file descriptor, or -1 if it is not open or other code has closed it. */
 int mpq_descriptor_get(mpq_io *io, const struct mpq_descriptor *descriptor);
+/* Stats the file with one system call. Returns -1 if that fails or if the stored number no longer
+ * refers to the file. */
+int mpq_descriptor_stat(mpq_io *io, const struct mpq_descriptor *descriptor, struct stat *out);
 /* Returns the stored file descriptor, first reopening `name` if other code has closed the
  * descriptor. Returns -1 if `name` cannot be opened or is now a different file, and also if no
  * descriptor is stored, as after mpq_descriptor_close. Thread-safe. */

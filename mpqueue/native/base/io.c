@@ -69,6 +69,28 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     (void)!fchown(fd, root ? model.st_uid : (uid_t)-1, model.st_gid);
 }
 
+/* Like fstatat, but does not request timestamps. Since Linux 6.13, reading a file's timestamps
+ * makes the next write update them, so the next flush would also have to write the inode. */
+static int stat_without_times(int fd, const char *name, int flags, struct stat *out)
+{
+    struct mpq_statx now;
+    const unsigned mask = MPQ_STATX_TYPE | MPQ_STATX_MODE | MPQ_STATX_NLINK | MPQ_STATX_INO |
+                          MPQ_STATX_SIZE | MPQ_STATX_BLOCKS;
+    if (syscall(SYS_statx, fd, name, flags, mask, &now) == 0) {
+        memset(out, 0, sizeof *out);
+        out->st_dev = makedev(now.stx_dev_major, now.stx_dev_minor);
+        out->st_ino = now.stx_ino;
+        out->st_mode = now.stx_mode;
+        out->st_nlink = now.stx_nlink;
+        out->st_size = (off_t)now.stx_size;
+        out->st_blocks = (blkcnt_t)now.stx_blocks;
+        return 0;
+    }
+    if (errno != ENOSYS && errno != EPERM) /* older seccomp filters reject statx with EPERM */
+        return -1;
+    return fstatat(fd, name, out, flags);
+}
+
 /* Opens a file, but refuses symbolic links and special files inside the queue directory. Otherwise
  * a user with write access could redirect a privileged process to another file, or block that
  * process on a FIFO. */
@@ -82,7 +104,7 @@ static int sys_open(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, int flag
     if (fd < 0 || !inside)
         return fd;
     const mode_t kind = (flags & O_DIRECTORY) != 0 ? S_IFDIR : S_IFREG;
-    if (fstat(fd, &now) != 0 || (now.st_mode & S_IFMT) != kind) {
+    if (stat_without_times(fd, "", AT_EMPTY_PATH, &now) != 0 || (now.st_mode & S_IFMT) != kind) {
         close(fd);
         errno = ELOOP;
         return -1;
@@ -212,28 +234,6 @@ static int sys_mkdir(mpq_io *io, int dirfd, const char *name, mode_t mode)
         errno = saved;
     }
     return rc;
-}
-
-/* Like fstatat, but does not request timestamps. Since Linux 6.13, reading a file's timestamps
- * makes the next write update them, so the next flush would also have to write the inode. */
-static int stat_without_times(int fd, const char *name, int flags, struct stat *out)
-{
-    struct mpq_statx now;
-    const unsigned mask = MPQ_STATX_TYPE | MPQ_STATX_MODE | MPQ_STATX_NLINK | MPQ_STATX_INO |
-                          MPQ_STATX_SIZE | MPQ_STATX_BLOCKS;
-    if (syscall(SYS_statx, fd, name, flags, mask, &now) == 0) {
-        memset(out, 0, sizeof *out);
-        out->st_dev = makedev(now.stx_dev_major, now.stx_dev_minor);
-        out->st_ino = now.stx_ino;
-        out->st_mode = now.stx_mode;
-        out->st_nlink = now.stx_nlink;
-        out->st_size = (off_t)now.stx_size;
-        out->st_blocks = (blkcnt_t)now.stx_blocks;
-        return 0;
-    }
-    if (errno != ENOSYS && errno != EPERM) /* older seccomp filters reject statx with EPERM */
-        return -1;
-    return fstatat(fd, name, out, flags);
 }
 
 static int sys_stat(MPQ_UNUSED mpq_io *io, int dirfd, const char *name, struct stat *out)

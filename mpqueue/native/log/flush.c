@@ -255,7 +255,7 @@ static mpq_status check_still_linked(struct mpq_queue *queue, const struct mpq_s
     char name[MPQ_NAME_MAX];
     struct stat now;
     mpq_segment_name(segment->generation, name);
-    const bool exists = queue->io->stat(queue->io, mpq_dir_fd(queue), name, &now) == 0;
+    const bool exists = mpq_stat_own_file(queue, name, segment->inode, &now) == 0;
     if (!exists && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, name);
     if (exists && now.st_ino == segment->inode && (uint64_t)now.st_size >= segment->bytes)
@@ -432,8 +432,12 @@ static bool is_contended(struct mpq_queue *queue)
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        mpq_store(control->flush_contention, CONTENTION_PUTS);
-        return true;
+        /* A handle is never in the list before its first flush, so only a later absence shows that
+         * other producers have displaced it. */
+        if (mpq_load(queue->fork->flushed)) {
+            mpq_store(control->flush_contention, CONTENTION_PUTS);
+            return true;
+        }
     }
     const uint64_t contention = mpq_load(control->flush_contention);
     if (contention != 0)

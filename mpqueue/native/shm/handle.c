@@ -80,6 +80,17 @@ int mpq_dir_fd(struct mpq_queue *queue)
                                  O_RDONLY | O_DIRECTORY);
 }
 
+int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out)
+{
+    /* Finding the expected file proves that the stored descriptor is still the queue directory, so
+     * the two system calls that verify the descriptor are needed only if that fails. */
+    mpq_io *io = queue->io;
+    const int result = io->stat(io, atomic_load(&queue->directory.number), name, out);
+    if (result == 0 && out->st_ino == inode && out->st_dev == queue->meta_device)
+        return 0;
+    return io->stat(io, mpq_dir_fd(queue), name, out);
+}
+
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name)
 {
     const int fd = mpq_descriptor_get(queue->io, file);

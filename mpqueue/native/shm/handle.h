@@ -167,6 +167,8 @@ static inline bool mpq_forked(const struct mpq_queue *queue)
  * the system call that receives the result fails with EBADF. */
 int mpq_dir_fd(struct mpq_queue *queue);
 int mpq_meta_fd(struct mpq_queue *queue);
+/* Stats the file `name` in the queue directory. This is fastest if the file has the given inode. */
+int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out);
 int mpq_file_fd(struct mpq_queue *queue, struct mpq_descriptor *file, const char *name);
 
 /* Asserts that the caller holds queue->mutex, or that the handle has not joined the queue yet. No

@@ -342,13 +342,14 @@ mpq_status mpq_check_files_exist(struct mpq_queue *queue, struct mpq_error *erro
     mpq_status status = mpq_check_control_identity(queue, error);
     if (status != MPQ_OK)
         return status;
-    if (queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
+    if (mpq_descriptor_stat(queue->io, &queue->meta_file, &now) != 0 &&
+        queue->io->fstat(queue->io, mpq_meta_fd(queue), &now) != 0)
         return mpq_fail_errno(error, "%s: cannot stat the meta file", queue->path);
     const bool meta = now.st_nlink > 0 && now.st_ino == queue->meta_inode;
     if (meta && queue->incarnation == 0)
         return MPQ_OK; /* During open, the control file may still have its temporary name. */
     if (meta) {
-        if (queue->io->stat(queue->io, mpq_dir_fd(queue), "control", &now) == 0) {
+        if (mpq_stat_own_file(queue, "control", queue->control_inode, &now) == 0) {
             if (now.st_ino == queue->control_inode)
                 return MPQ_OK;
         } else if (errno != ENOENT) {
