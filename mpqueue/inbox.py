@@ -31,7 +31,7 @@ from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
-from mpqueue.pipeline import _once_id, identity
+from mpqueue.pipeline import _CHECK, _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
 
@@ -233,12 +233,15 @@ class Inbox:
         """Make this thread's puts raise if the inbox would later discard them as duplicates."""
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
+            # An ID that the application chose may be passed on to another queue. A generated ID
+            # may not, because the application cannot know that a returning copy is a duplicate.
             same_queue = queue._files_uuid == self._consumer.queue._files_uuid
-            if same_queue and _once_id(body_of(body), headers) in identities:
+            if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
                 raise ValueError(
                     f"{queue.path}: this put has the `once-id` header of the item being processed, "
-                    "so the inbox would discard it as a duplicate; nothing was put. Raise an "
-                    "exception to retry the item, or put it without that header"
+                    "so this inbox would discard the copy as a duplicate if it arrived here; "
+                    "nothing was put. Raise an exception to retry the item, or copy it with "
+                    "mpqueue.pipeline.put()"
                 )
 
         previous, retries.this_thread.check = retries.this_thread.check, check

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
@@ -14,6 +15,8 @@ from mpqueue.codecs.plain import check_json_keys
 from mpqueue.codecs.schema import fingerprint
 
 T = TypeVar("T")
+
+_BINARY = (bytes, bytearray, memoryview)
 
 
 class Msgpack(Base):
@@ -98,7 +101,9 @@ class Msgspec(Base, Generic[T]):
         self.name = format + label
         self._arguments = type, format, schema
         self._is_json = format == "json"
-        self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
+        self._to_builtins = partial(
+            msgspec.to_builtins, builtin_types=(*_stored_as_text(), msgspec.Raw)
+        )
         self._encode: Callable[[T], bytes] = part.Encoder().encode
         self.decode: Callable[[bytes], T] = part.Decoder(type).decode
         self._decode_untyped: Callable[[bytes], object] = part.Decoder().decode
@@ -111,9 +116,9 @@ class Msgspec(Base, Generic[T]):
 
         Raises:
             TypeError: The value contains a type that msgspec does not support.
-            ValueError: The value does not match the codec's type, has a field that the type lacks
-                or has an integer that a float field would round, or the format is JSON and the
-                value contains NaN, infinity or colliding dict keys such as 1 and "1".
+            ValueError: The value does not match the codec's type, or a part of it would be dropped,
+                rounded or converted to text. With JSON, this also applies to NaN, infinity and
+                colliding dict keys such as 1 and "1".
         """
         body = self._encode(value)
         # Reject NaN and infinity, which msgspec silently writes as null in JSON.
@@ -122,9 +127,12 @@ class Msgspec(Base, Generic[T]):
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
-        # When decoding, msgspec silently drops undeclared fields and rounds integers to floats.
-        if received != value and (kept := self._encode(received)) != body:
-            _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
+        if received != value:
+            # When decoding, msgspec silently drops undeclared fields and rounds integers to floats.
+            if (kept := self._encode(received)) != body:
+                _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
+            with contextlib.suppress(TypeError):  # to_builtins() lacks a few MessagePack types.
+                _check_types(self._to_builtins(value), self._to_builtins(received))
         return body
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -171,6 +179,35 @@ def _check_fields(sent: object, received: object) -> None:
         raise ValueError(
             f"the consumer would receive the integer {sent} as the float {float(sent)}; declare "
             "the field as int or int | float, or convert the value with float()"
+        )
+
+
+@cache
+def _stored_as_text() -> tuple[type, ...]:
+    """Return the types that msgspec may store as text, and restores only in a typed field."""
+    # These imports take several milliseconds, and only users of msgspec need them.
+    from datetime import date, datetime, time, timedelta
+    from decimal import Decimal
+    from uuid import UUID
+
+    return (*_BINARY, Decimal, UUID, date, datetime, time, timedelta)
+
+
+def _check_types(sent: object, received: object) -> None:
+    """Raise ValueError if a part of `sent` was converted to text, or from text to bytes."""
+    if isinstance(sent, dict) and isinstance(received, dict):
+        for name in sent.keys() & received.keys():
+            _check_types(sent[name], received[name])
+    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        for pair in zip(sent, received, strict=False):
+            _check_types(*pair)
+    elif (isinstance(sent, _stored_as_text()) and isinstance(received, str)) or (
+        isinstance(sent, str) and isinstance(received, _BINARY)
+    ):
+        raise ValueError(
+            f"the consumer would receive a {type(sent).__name__} value as "
+            f"{type(received).__name__}; declare the field as {type(sent).__name__}, or convert "
+            "the value before the put"
         )
 
 

@@ -1,5 +1,5 @@
 /* test_flush.c - Test that a group commit wakes its followers, and that a producer whose item it
- * did not cover leads the next flush. Also test that a flush writes ahead in a new file.
+ * did not cover leads the next flush. Also test when a flush writes ahead or is delayed.
  *
  * The followers' wait timeout is extended, so a lost wakeup hangs the test. */
 #include <pthread.h>
@@ -93,8 +93,44 @@ static void a_new_file_is_written_ahead_after_its_first_pages(void)
     fixture_remove(&fixture);
 }
 
+static uint64_t now_ns, pauses;
+
+static uint64_t fake_clock(MPQ_UNUSED mpq_io *io)
+{
+    return now_ns;
+}
+
+static int slow_msync(mpq_io *io, void *address, size_t bytes)
+{
+    now_ns += MPQ_MS;
+    return mpq_io_system.msync(io, address, bytes);
+}
+
+static void count_pause(MPQ_UNUSED mpq_io *io, MPQ_UNUSED uint64_t ns)
+{
+    pauses++;
+}
+
+static void a_lone_producer_does_not_delay_its_flushes(void)
+{
+    fixture_make(&fixture);
+    table = mpq_io_system;
+    table.monotonic_ns = fake_clock;
+    table.msync = slow_msync;
+    table.pause = count_pause;
+    args = fixture_args(&fixture, MPQ_DURABILITY_GROUP);
+    args.io = &table;
+    struct mpq_queue *queue = open_queue(&args);
+    for (int i = 0; i < 10; i++)
+        put_ok(queue, "a", 1);
+    CHECK_EQ(pauses, 0);
+    close_queue(queue);
+    fixture_remove(&fixture);
+}
+
 int main(void)
 {
+    RUN(a_lone_producer_does_not_delay_its_flushes);
     RUN(a_new_file_is_written_ahead_after_its_first_pages);
     RUN(every_follower_is_woken);
     return 0;

@@ -1,7 +1,10 @@
 """A codec rejects values that it could not return to the consumer."""
 
 import math
+from datetime import date
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -88,3 +91,20 @@ def test_msgspec_rejects_an_integer_that_a_float_would_round(form: Any) -> None:
             Msgspec(kind, form).encode(value)
     codec = Msgspec(tuple[int, float], form)
     assert codec.decode(codec.encode([exact + 1, exact + 2])) == (exact + 1, exact + 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(bytes, b"hi"), (Decimal, Decimal("1.5")), (date, date(2001, 2, 3)), (UUID, UUID(int=1))],
+)
+def test_msgspec_rejects_a_value_that_would_arrive_as_text(kind: Any, value: Any) -> None:
+    for declared in (Any, str):
+        with pytest.raises(ValueError, match=f"receive a {kind.__name__} value as str"):
+            Msgspec(dict[str, list[declared]]).encode({"a": (value,)})
+    codec = Msgspec(dict[str, list[kind]])
+    assert codec.decode(codec.encode({"a": (value,)})) == {"a": [value]}
+
+
+def test_msgspec_rejects_text_that_would_be_decoded_as_base64() -> None:
+    with pytest.raises(ValueError, match="receive a str value as bytes"):
+        Msgspec(bytes).encode("test")

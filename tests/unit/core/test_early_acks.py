@@ -74,11 +74,15 @@ def test_an_inbox_refuses_a_copy_that_it_would_discard(q: Any, tmp_path: Path) -
         closing(sqlite3.connect(tmp_path / "app.db")) as connection,
         q.consumer() as consumer,
         Inbox(connection, consumer, allow_weak=True) as inbox,
+        mpqueue.Queue(tmp_path / "retry") as retry,
     ):
         item = consumer.reserve()
         with inbox.once(item):
-            with pytest.raises(ValueError, match="once-id"):
-                q.put(item.body, headers=item.headers, delay=1)
+            for destination in (q, retry):
+                with pytest.raises(ValueError, match="once-id"):
+                    destination.put(item.body, headers=item.headers, delay=1)
+            pipeline.put(item, retry, item.body, part="retry")
+            assert len(retry) == 1
             q.put(item.body, headers={**item.headers, "stage": "ship"})
         q.put(item.body, headers=item.headers)  # This is how a duplicate from a relay arrives.
         assert len(q) == 2
