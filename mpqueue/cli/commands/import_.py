@@ -7,6 +7,7 @@ import gc
 import itertools
 import sys
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
 import mpqueue
@@ -91,6 +92,7 @@ def run(args: argparse.Namespace) -> int:
     with (
         progress_bar.shown(),
         key_file.open_or_create(args.path, args.key_file, **defaults) as queue,
+        ThreadPoolExecutor(1) as background,
     ):
         if foreign is not None:
             batches = _entries(foreign, queue.options.codec)
@@ -104,13 +106,20 @@ def run(args: argparse.Namespace) -> int:
         try:
             for entries in batches:
                 importer.put(entries)
+                if piped:  # The next read removes these entries from the pipe.
+                    importer.flush()
+                else:
+                    importer.start_flush(background)
                 # Report the progress in items. For a regular input file, the code that reads it
                 # reports the progress instead.
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
         finally:
             gc.set_threshold(*thresholds)
-            output.report(importer.summary())
+            try:
+                importer.flush()
+            finally:
+                output.report(importer.summary())
     return exit_codes.OK
 
 
@@ -132,7 +141,7 @@ def _identity(id: bytes, enqueued_at: float, body: bytes, location: bytes = b"")
 
 
 class _Importer:
-    """Puts batches of imported items with one flush each, skipping items imported earlier.
+    """Puts batches of imported items, skipping items imported earlier.
 
     An exported item counts as already imported if an earlier item had the same ID, body, enqueue
     time and location (see `framing.location_of`). Its own deduplication key does not identify it,
@@ -165,7 +174,7 @@ class _Importer:
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
-        """Put the entries that --skip does not exclude, and flush if the policy requires it."""
+        """Put the entries that --skip does not exclude, without flushing them."""
         first = min(self._to_skip, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
             raise exit_codes.UsageError(
@@ -175,21 +184,18 @@ class _Importer:
             )
         self._to_skip -= first
         self.done += first
-        try:
-            for entry in self._put_ordinary(entries[first:]):
-                framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
-                try:
-                    key = self._put_one(entry)
-                except MpqueueError:
-                    raise
-                except ValueError as error:
-                    raise exit_codes.UsageError(
-                        f"item {self.done + 1} cannot be put: {error}; earlier items were put"
-                    ) from None
-                self.done += 1
-                self._warn_of_repeats(entry, key)
-        finally:
-            self._flush()
+        for entry in self._put_ordinary(entries[first:]):
+            framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
+            try:
+                key = self._put_one(entry)
+            except MpqueueError:
+                raise
+            except ValueError as error:
+                raise exit_codes.UsageError(
+                    f"item {self.done + 1} cannot be put: {error}; earlier items were put"
+                ) from None
+            self.done += 1
+            self._warn_of_repeats(entry, key)
 
     def _put_ordinary(self, entries: Sequence[framing.Entry]) -> Iterator[framing.Entry]:
         """Put the simple entries directly, and yield each other entry for the caller to put.
@@ -202,10 +208,10 @@ class _Importer:
             yield from entries
             return
         claim, uuid, window = self._queue._claim, self._uuid.hex().encode(), self._window
+        codecs = (self._codec, None)
         for entry in entries:
             body, headers, key, _, metadata, codec, location, _, identity = entry
-            special = key or location or not identity or identity.startswith(uuid)
-            if special or codec not in (None, self._codec):
+            if key or location or not identity or uuid in identity or codec not in codecs:
                 yield entry
                 continue
             identity = _identity(identity, metadata.enqueued_at / 1e9 if metadata else 0, body)
@@ -227,7 +233,13 @@ class _Importer:
         """
         return not self._piped or entry.codec is not None
 
-    def _flush(self) -> None:
+    def start_flush(self, background: Executor) -> None:
+        """Let the disk work while the next batch is parsed. `flush` reports any failure."""
+        if self._ticket is not None:
+            background.submit(self._queue._await_flush, self._ticket)
+
+    def flush(self) -> None:
+        """Wait until the items that were put are as durable as the queue's policy requires."""
         ticket, self._ticket = self._ticket, None
         if ticket is not None:
             self._queue._await_flush(ticket)
@@ -289,7 +301,7 @@ class _Importer:
 
     def _stored_ids(self) -> set[bytes]:
         if self._ids is None:
-            self._flush()
+            self.flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
                     _identity(each.id.encode(), enqueued_at, self._plaintext(each.body))
@@ -336,7 +348,7 @@ class _Importer:
                 output.report(f"the disk is full; free some space and {self._how_to_resume(entry)}")
                 raise
             except (Full, LockTimeout) as error:
-                self._flush()
+                self.flush()
                 if cause := stall.cause():
                     output.report(f"{cause}; {self._how_to_resume(entry)}")
                     raise

@@ -29,9 +29,9 @@ EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _BODY = ', "body": "'
 _USUAL_START = re.compile(
-    r'\{"seq": (?:0|[1-9]\d*), "id": "((\w{32}:\d+):(0|[1-9]\d{0,18}))", '
-    r'"enqueued_at": ([1-8]\d{9}\.\d+), "attempts": (0|[1-9]\d{0,8}), '
-    rf'"headers": (\{{\}}{_BODY})?',
+    r'\{"seq": [1-9]\d*, "id": "(([^:]{32}:\d+):([1-9]\d{0,18}))", '
+    r'"enqueued_at": ([1-8]\d{9}\.\d+), "attempts": (\d), '
+    rf'"headers": (\{{\}}{_BODY}|)',
     re.ASCII,
 )
 _USUAL_END = re.compile(r'(?:, "codec": "([-+\w]+)")?\}', re.ASCII)
