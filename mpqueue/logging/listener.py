@@ -400,8 +400,13 @@ class QueueListener(logging.handlers.QueueListener):
         """
         record = self.prepare(record)
         for handler in self.handlers:
-            if not self.respect_handler_level or record.levelno >= getattr(handler, "level", 0):
-                watch.write(handler, record)
+            if self.respect_handler_level and record.levelno < getattr(handler, "level", 0):
+                continue
+            receiver: object = handler  # Loggers and other objects are also accepted.
+            if isinstance(receiver, logging.Handler):
+                receiver.handle(record)
+            else:
+                watch.write(receiver, record)
 
 
 def _is_out_of_space(error: BaseException) -> bool:

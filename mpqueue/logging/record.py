@@ -61,6 +61,7 @@ def _text(value: object) -> str:
 
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_text, allow_nan=False)
 _decoder = json.JSONDecoder()
+_scan = _decoder.scan_once  # type: ignore[attr-defined]
 
 
 def _as_json(values: dict[str, Any]) -> str:
@@ -139,8 +140,11 @@ def decode(body: bytes) -> logging.LogRecord:
     """
     try:
         text = str(body, "utf-8")
-        # raw_decode() is faster, but it allows trailing data and rejects leading whitespace.
-        value, end = _decoder.raw_decode(text) if text[:1] == "{" else (None, -1)
+        # The scanner is faster, but it allows trailing data and rejects leading whitespace.
+        try:
+            value, end = _scan(text, 0)
+        except StopIteration:
+            end = -1
         if end != len(text):
             value = _decoder.decode(text)
     except RecursionError:

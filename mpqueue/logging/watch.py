@@ -15,6 +15,7 @@ import logging.handlers
 import os
 import sys
 import threading
+import types
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
@@ -96,30 +97,34 @@ class _Wrapped:
 
     def __init__(self, handler: logging.Handler) -> None:
         self.watchers = 0
-        wrappers: dict[str, Any] = {
-            "handle": functools.partial(_handle, _flush_policy(handler)),
-            "handleError": _handle_error,
-        }
+        wrappers: dict[str, Any] = {"handleError": _handle_error}
         for name, standard in (("emit", _FLUSHING_EMITS), ("flush", _CHEAP_FLUSHES)):
             if getattr(getattr(handler, name), "__func__", ...) not in standard:
                 wrappers[name] = _call
         if isinstance(handler, logging.handlers.HTTPHandler):
             wrappers["getConnection"] = _checked_connection
-        own = vars(handler)
-        self._previous = {name: own[name] for name in wrappers if name in own}
-        self._wrappers = {
+        self._wrappers: dict[str, Any] = {
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
             for name, wrapper in wrappers.items()
         }
-        self._own = own
-        own.update(self._wrappers)
+        self._wrappers["handle"] = _watched_handle(handler)
+        # Avoid vars(handler), which would slow down every later method call on the handler.
+        self._handler = handler
+        self._previous: dict[str, Any] = {}  # The instance attributes that wrappers replace.
+        for name, wrapper in self._wrappers.items():
+            method, inherited = getattr(handler, name), getattr(type(handler), name, None)
+            if inspect.isdatadescriptor(inherited):
+                continue
+            if not callable(inherited) or method != types.MethodType(inherited, handler):
+                self._previous[name] = method
+            object.__setattr__(handler, name, wrapper)
 
     def restore(self) -> None:
         for name, wrapper in self._wrappers.items():
-            if self._own.get(name) is wrapper:
-                del self._own[name]
+            if getattr(self._handler, name) is wrapper:
+                object.__delattr__(self._handler, name)
                 if name in self._previous:
-                    self._own[name] = self._previous[name]
+                    object.__setattr__(self._handler, name, self._previous[name])
 
 
 _attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
@@ -238,12 +243,9 @@ def with_targets(handlers: Iterable[object]) -> list[logging.Handler]:
     return list(found.values())
 
 
-def write(handler: Any, record: logging.LogRecord) -> None:
-    """Pass a record to a handler, or to any other object with a `handle()` method."""
-    if isinstance(handler, logging.Handler):
-        handler.handle(record)
-    else:
-        _handle(_flush_policy(handler), handler, "handle", handler.handle, record)
+def write(receiver: Any, record: logging.LogRecord) -> None:
+    """Pass a record to an object that has a `handle()` method but is not a `logging.Handler`."""
+    _watched_handle(receiver)(record)
 
 
 def flush(attempts: list[Attempt]) -> set[int]:
@@ -298,61 +300,67 @@ def _flush_policy(handler: object) -> _Flush:
     return "record" if flush in _CHEAP_FLUSHES else "batch"
 
 
-# ---- Wrappers. Each receives the handler, the method's name and the original method.
+# ---- Wrappers
 
 
-def _handle(
-    policy: _Flush, handler: Any, name: str, method: Callable[..., Any], record: Any
-) -> Any:
-    """Wrap a handler's handle(): write the record, flush if needed, and note the outcome.
+def _watched_handle(handler: Any) -> Callable[[Any], Any]:
+    """Return a wrapper for `handler.handle` that also flushes if needed and notes the outcome.
 
     The outcome is stored in the Attempt of the listener that runs in this thread. A handler that
     wrote the record in an earlier attempt is skipped. In any other thread, only the original method
     is called.
     """
-    attempt = _attempts.get(threading.get_ident())
-    if attempt is None:
-        return method(record)
-    # A retry may skip a handler only for the record that came from the queue, not for a record that
-    # another handler logs meanwhile. The queued record and its copies are recognized by their
-    # creation time.
-    key = id(handler)
-    is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
-    if not (is_current or attempt.buffering):
-        # A buffering handler may write earlier records of the batch during this call, and a record
-        # that quotes the queued one passes its message on. In both cases, an error counts as a
-        # failure of this attempt.
-        if (policy == "batch" and attempt.batch) or _quotes(record, attempt.record):
+    policy, method, key = _flush_policy(handler), handler.handle, id(handler)
+    is_file = isinstance(handler, logging.FileHandler)
+
+    def handle(record: Any) -> Any:
+        attempt = _attempts.get(threading.get_ident())
+        if attempt is None:
             return method(record)
-        return _handle_unrelated(attempt, method, record)
-    if is_current and key in attempt.skipped:
-        return True
-    # If another handler called this one, flush it now instead of at the end of the batch. A retry
-    # after a failed flush would skip the calling handler and never reach this one.
-    defer = policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
-    before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
-    attempt.nested = True
-    attempt.buffering |= defer
-    try:
-        if (emitted := method(record)) is not True:
-            attempt.check(handler, name, emitted)
-        if policy != "never" and not defer and hasattr(handler, "flush"):
-            attempt.check(handler, "flush", handler.flush())
-        if emitted and len(attempt.errors) == before and _has_discarded(handler, record):
-            raise ConnectionError(f"{handler!r} is closed or has no destination")
-    except Exception as error:
-        _report(attempt, handler, record, error)
-    finally:
-        attempt.nested, attempt.buffering = outer
-    if len(attempt.errors) > before:
-        attempt.failed += (key,)
-    elif defer:
-        attempt.buffered[key] = handler, record
-    # Do not record a handler that was created during this attempt. It may be temporary, and another
-    # handler could then reuse its id().
-    elif is_current and key not in attempt.adopted:
-        attempt.succeeded += (key,)
-    return emitted
+        # A retry may skip a handler only for the record that came from the queue, not for a record
+        # that another handler logs meanwhile. The queued record and its copies are recognized by
+        # their creation time.
+        is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
+        if not (is_current or attempt.buffering):
+            # A buffering handler may write earlier records of the batch during this call, and a
+            # record that quotes the queued one passes its message on. In both cases, an error
+            # counts as a failure of this attempt.
+            if (policy == "batch" and attempt.batch) or _quotes(record, attempt.record):
+                return method(record)
+            return _handle_unrelated(attempt, method, record)
+        if is_current and key in attempt.skipped:
+            return True
+        # If another handler called this one, flush it now instead of at the end of the batch. A
+        # retry after a failed flush would skip the calling handler and never reach this one.
+        defer = (
+            policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
+        )
+        before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
+        attempt.nested = True
+        attempt.buffering |= defer
+        try:
+            if (emitted := method(record)) is not True:
+                attempt.check(handler, "handle", emitted)
+            if policy != "never" and not defer and hasattr(handler, "flush"):
+                attempt.check(handler, "flush", handler.flush())
+            may_discard = emitted and not (is_file and handler.stream)
+            if may_discard and len(attempt.errors) == before and _has_discarded(handler, record):
+                raise ConnectionError(f"{handler!r} is closed or has no destination")
+        except Exception as error:
+            _report(attempt, handler, record, error)
+        finally:
+            attempt.nested, attempt.buffering = outer
+        if len(attempt.errors) > before:
+            attempt.failed += (key,)
+        elif defer:
+            attempt.buffered[key] = handler, record
+        # Do not record a handler that was created during this attempt. It may be temporary, and
+        # another handler could then reuse its id().
+        elif is_current and key not in attempt.adopted:
+            attempt.succeeded += (key,)
+        return emitted
+
+    return handle
 
 
 def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:
