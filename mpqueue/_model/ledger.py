@@ -96,7 +96,8 @@ class Base(NamedTuple):
     """The UUID under which an earlier queue sent the records, or "" if the operator chose to skip
     all records up to `position`. The earlier bases then do not apply to the current destination."""
     receipt: int = 0
-    """The position that the sink's server assigned to the last of these records."""
+    """The position that the sink's server assigned to the last of these records, or to a later
+    record with the same UUID."""
 
 
 Bases = tuple[Base, ...]

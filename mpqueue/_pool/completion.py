@@ -7,9 +7,11 @@ asyncio tasks or executor calls running. The job must not be acked in that case.
 from __future__ import annotations
 
 import inspect
+import signal
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import ContextVar
 from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
@@ -17,7 +19,7 @@ from subprocess import CompletedProcess, Popen
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._util import uncommitted
+from mpqueue._util import child_status, uncommitted
 from mpqueue.exceptions import Reject
 
 if TYPE_CHECKING:
@@ -68,6 +70,9 @@ def _find_work(result: object) -> list[object]:
         elif status := _exit_status(value, kind):
             problem = f"the function returned a {kind.__name__} that ended with status {status}"
             work.append(ChildProcessError(f"{problem}; return None if that status is expected"))
+        elif status == 0 and signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
+            problem = f"the function returned a {kind.__name__} whose exit status is unknown"
+            work.append(ChildProcessError(f"{problem}; do not ignore SIGCHLD"))
     return work
 
 
@@ -89,7 +94,9 @@ def _is_work(value: Any, kind: type) -> bool:
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
     if issubclass(kind, Popen):
-        return value.poll() is None
+        with suppress(ChildProcessError):  # The process then has a nonzero status.
+            return child_status.poll(value) is None
+        return False
     if _is_asyncio_process(kind):
         return value.returncode is None
     if issubclass(kind, Thread | BaseProcess):

@@ -19,6 +19,7 @@ from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util import uncommitted
+from mpqueue._util.signals import keep_exit_statuses
 from mpqueue.exceptions import Reject, Retry
 
 if TYPE_CHECKING:
@@ -229,6 +230,7 @@ class _Loop:
 
 
 def _configure_process(end: WorkerEnd) -> None:
+    keep_exit_statuses()
     # Disregard termination signals: service managers send them to every process of a service, but
     # only the supervisor may stop a job. Use a handler that does nothing instead of SIG_IGN, which
     # the subprocesses of a job would inherit.

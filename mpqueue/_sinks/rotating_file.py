@@ -26,8 +26,9 @@ rename. Otherwise a power cut may lose or duplicate entries.
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
 before each batch, by a change of the inode or the size. Entries that they remove are not written
 again, with one exception: if F was replaced by an older copy or lost its end, P is moved back. If
-entries contain their positions, P becomes that of the last entry of F. Otherwise, such a file is
-recognized by having the same first line and fewer lines, and the caller computes the new P. The
+entries contain their positions, P becomes that of the last entry of F. If F has the same first line
+but no complete entry, P returns to its value from before F's first entry. Without positions, such a
+file is recognized by having the same first line and fewer lines, and the caller computes P. The
 same check is applied to the previous F after a rotation, if that file is still open or has a number
 or date added to its name. It is recognized by its inode or, if F was copied, compressed or
 replaced, by its first line. If F was emptied in place and no such copy is found, entries that were
@@ -81,6 +82,8 @@ class Checkpoint(NamedTuple):
     appending: bool = True  # Whether part of a batch may follow `size`.
     lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
     head: int = 0  # A hash of the start of the first line.
+    start_epoch: int = 0  # The position before the first entry of the file, or an earlier one.
+    start_seq: int = 0
 
 
 class RotatingFile:
@@ -138,6 +141,7 @@ class RotatingFile:
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
+        self._start: Position = (0, 0)  # See Checkpoint.start_epoch.
         self._rewind = rewind
         self._choose_position = resume
         self._lines = self._head = 0
@@ -430,9 +434,13 @@ class RotatingFile:
                 return False
             if _hash_head(fd) != self._head:
                 module = _DECOMPRESSORS.get(os.path.splitext(name)[1])
-                return module is not None and self._check_compressed(fd, module)
-            if name != self.path:  # _adopt() checks the current file.
+                if module is None or not self._check_compressed(fd, module):
+                    return False
+            elif name != self.path:  # _adopt() checks the current file.
                 self._check_end(fd)
+            # The program that made the copy may not have flushed it.
+            self._flush(fd)
+            self._flush_directory()
             return True
 
     def _check_compressed(self, fd: int, module: str) -> bool:
@@ -452,7 +460,8 @@ class RotatingFile:
             return False
         if self._rewind is not None:
             self._compare_lines(lines, self._head, self._rewind)
-        self._position = min(self._position, last or self._position)
+        if self._position_of is not None:
+            self._position = min(self._position, last or self._start)
         return True
 
     def _is_original(self, file: descriptors.Descriptor) -> bool:
@@ -466,13 +475,14 @@ class RotatingFile:
         size = os.fstat(fd).st_size
         if self._rewind is not None and _hash_head(fd) == self._head:
             self._count_lines(fd, size, False, self._rewind)
-        self._move_back_to_last_entry(fd, size)
+        self._move_back_to_last_entry(fd, size, _hash_head(fd) == self._head)
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
 
         If the file has lost its last entries, move `position` back.
         """
+        is_copy = size > 0 and _hash_head(self._fd) == self._head
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
         self._size = size
@@ -485,12 +495,21 @@ class RotatingFile:
             self._tail = (self._tail + b"\n")[-_TAIL:]
         self._head = _hash_head(self._fd) if size else 0
         self._flush(self._fd)
-        self._move_back_to_last_entry(self._fd, self._size)
+        found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
+        if self._position_of is not None and not (found and is_copy):
+            self._start = (0, 0) if found else self._position
 
-    def _move_back_to_last_entry(self, fd: int, size: int) -> None:
-        if self._position_of is not None and self.position is not None:
-            last = _last_position(fd, size, self._position_of)
-            self._position = min(self._position, last or self._position)
+    def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
+        """Limit `position` to the last entry of a file, and return whether an entry was found.
+
+        `is_copy` states that the file has the recorded first line. If such a file has no entry, it
+        has lost all of them.
+        """
+        if self._position_of is None or self.position is None:
+            return False
+        last = _last_position(fd, size, self._position_of)
+        self._position = min(self._position, last or (self._start if is_copy else self._position))
+        return last is not None
 
     def _count_lines(
         self, fd: int, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
@@ -536,7 +555,7 @@ class RotatingFile:
             self._turn = saved.turn
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
-            self._head = saved.head
+            self._head, self._start = saved.head, (saved.start_epoch, saved.start_seq)
             if self._rewind is not None:
                 self._lines = saved.lines
             self._find_interrupted_batch(saved)
@@ -630,6 +649,8 @@ class RotatingFile:
             appending=intent or self._resuming,
             lines=self._lines,
             head=self._head,
+            start_epoch=self._start[0],
+            start_seq=self._start[1],
         )
         try:
             fd = self._sidecar.fileno()

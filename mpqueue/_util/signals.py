@@ -1,4 +1,4 @@
-"""Conventions that all handlers of termination signals follow."""
+"""Conventions that all signal handlers follow."""
 
 import signal
 
@@ -7,6 +7,18 @@ DUPLICATE_WINDOW_S = 0.1
 
 For example, timeout(1) sends its signal twice: to its child and to the whole process group.
 """
+
+
+def keep_exit_statuses() -> bool:
+    """Reset SIGCHLD to its default if it is ignored, and return whether it was.
+
+    A process inherits an ignored SIGCHLD from its parent. The kernel then discards the exit status
+    of each child, and `subprocess` reports failed commands as successful.
+    """
+    ignored = signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN
+    if ignored:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    return ignored
 
 
 def not_ignored(*numbers: int) -> list[int]:

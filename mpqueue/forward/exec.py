@@ -6,6 +6,7 @@ The command's exit status determines the outcome:
 - 65 or 100 rejects a record permanently. The batch is halved until that record is isolated.
 - 126 or 127 means that the command cannot be run, and forwarding stops.
 - Any other status, a signal or a timeout causes a retry after a delay.
+- If the status cannot be read, forwarding stops, because a retry would probably lose it too.
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
@@ -23,6 +24,7 @@ from collections.abc import Sequence
 from io import FileIO
 
 from mpqueue._model.offset import Offset
+from mpqueue._util import child_status
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.forward.jsonl import line
 from mpqueue.forward.record import Record, Source
@@ -123,15 +125,23 @@ class Command:
         )
         try:
             reaper.toggle(process.pid)
-            while rest and process.poll() is None:
+            pause_ms = 0.5
+            while child_status.poll(process) is None:
                 if time.monotonic() >= deadline:
-                    raise subprocess.TimeoutExpired(self.name, self._timeout_s)
-                if writable.poll(_EXIT_CHECK_MS):
+                    raise SinkUnavailable("the command took longer than --timeout")
+                if not rest:
+                    pipe.close()
+                    time.sleep(pause_ms / 1000)
+                    pause_ms = min(2 * pause_ms, _EXIT_CHECK_MS)
+                elif writable.poll(_EXIT_CHECK_MS):
                     rest = rest[pipe.write(rest) or 0 :]
             pipe.close()
-            process.wait(deadline - time.monotonic())
-        except subprocess.TimeoutExpired:
-            raise SinkUnavailable("the command took longer than --timeout") from None
+        except ChildProcessError:
+            raise SinkRefused(
+                f"the command's exit status is unknown because {child_status.UNKNOWN}, so the "
+                "batch stays queued; restore the default handling of SIGCHLD, or run mpqueue "
+                "forward as a separate process"
+            ) from None
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -62,7 +62,7 @@ class Forwarder:
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
             tell whether the sink has lost them. This happens if the sink has a new address or name
             and no items from this queue, if the queue has no record of what was sent, or if a NATS
-            server has restarted and the items are gone. "resend" treats the items as lost by the
+            server has restarted and messages are gone. "resend" treats the items as lost by the
             sink, "skip" sends only queued items, and None raises `SinkRefused`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
@@ -118,7 +118,9 @@ class Forwarder:
         if not batch >= 1 or not batch_bytes >= 1:
             raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
-            raise ValueError(f"invalid name {name!r}; use up to 64 letters, digits, _ and -")
+            # The value can be a misplaced URL or connection string with a password.
+            shown = "that looks like a URL" if re.search("[:=@]", name) else repr(name)
+            raise ValueError(f"invalid name {shown}; use up to 64 letters, digits, _ and -")
         if acked not in (None, "resend", "skip"):
             raise ValueError(f"invalid value {acked!r} for acked; use 'resend', 'skip' or None")
         decodes = queue._encode is not None and not queue.options.codec.endswith("+aes")

@@ -25,6 +25,13 @@ it. The receipt therefore also has a hash of the server's id, which changes at e
 confirmed message is gone from an unreplicated stream and the id has changed, the operator
 must choose whether to resend. The hash is cleared once the same server has removed the message.
 
+A power cut can also remove earlier messages and keep later ones, because the server stores them in
+separate files. The receipt therefore has the number of messages that the stream has ever removed.
+If that number changes across a restart, the operator must choose too, unless the chain shows that
+only other subjects or the end of this one are affected. In a cluster, the stream's leader takes the
+place of the server, and only a gap after a surviving message counts. While the messages after a gap
+are resent, the receipt has a flag that makes it the only source of the sink offset.
+
 Restoring a snapshot into a running server does not change the id, and NATS 2.9 also keeps the
 creation time. A stream whose consumers remove messages is therefore accepted only if it receives
 nothing but this queue's subject.
@@ -53,6 +60,7 @@ from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
+from mpqueue.forward.nats_receipt import REMOVED_MODULUS, Receipt, hash_created, hash_server
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkError, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
@@ -66,10 +74,8 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
 _GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
-# From its lowest bit, a receipt holds a stream sequence number and the hashes of the stream's
-# creation time and of the server's id. A hash of 0 is not checked.
-_SEQ_BITS, _CREATED_BITS, _SERVER_BITS = 48, 32, 24
-_SERVER_SHIFT = _SEQ_BITS + _CREATED_BITS
+_DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
+_HOLES_MAX = 64  # The number of ranges of removed messages that are examined after a restart.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
@@ -109,7 +115,8 @@ class NatsSubject:
         self._warned = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
-        self._server = 0  # A hash of the connected server's id.
+        self._server = 0  # A hash of the connected server's id, or of the stream's leader.
+        self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
         self._restart_hides_loss = False  # Whether a rollback at a restart can look like a purge.
         self._acked: str | None = None
         # The result of _find_consumers() at the last check. It is empty unless the stream has
@@ -135,6 +142,7 @@ class NatsSubject:
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self.receipt, self._offset_read = source.receipt, False
         self._acked = source.acked
+        self._server, self._repair_until = 0, _NO_OFFSET
         self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
@@ -207,8 +215,6 @@ class NatsSubject:
         # reconnect, because it would continue a batch after losing some of its messages.
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
-        server_id = self._client._server_info["server_id"]
-        self._server = _native.xxh64(server_id.encode()) >> 64 - _SERVER_BITS or 1
         self._inbox = self._client.new_inbox()
         await self._client.subscribe(f"{self._inbox}.*.*", cb=self._note_ack)
         self._js = self._client.jetstream(timeout=self._options.timeout_s)
@@ -228,9 +234,14 @@ class NatsSubject:
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
         stream's state, size limits, creation time and consumers for other methods.
         """
-        found, self._created = await self._stream_info()
+        found, self._created, leader = await self._stream_info()
         config, self._state = found.config, found.state
         has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
+        self._clustered = has_peers or config.num_replicas > 1
+        server = hash_server(leader if self._clustered else self._client._server_info["server_id"])
+        if self._server not in (0, server):  # Only a new connection checks for gaps.
+            raise SinkUnavailable(f"the stream {self._stream} has a new leader")
+        self._server = server
         if has_peers and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
@@ -248,8 +259,8 @@ class NatsSubject:
         if interest and not self._consumers:
             raise SinkUnavailable(
                 f"the stream {self._stream} has interest retention but no consumers of "
-                f"{self._subject}, so it would discard messages; add a consumer, or pass "
-                "--allow-weak"
+                f"{self._subject} that are permanent, so it would discard messages; add a durable "
+                "consumer without inactive_threshold or mem_storage, or pass --allow-weak"
             )
         shared = config.subjects != [self._subject] or config.sources
         if self._readers_remove and shared and not self._options.allow_weak:
@@ -269,18 +280,17 @@ class NatsSubject:
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
-        exposed = bool(shared) and config.num_replicas == 1
         # In a cluster, the connected server may not be the one that stores the stream.
-        if exposed and has_peers and not self._options.allow_weak:
+        if config.num_replicas == 1 and has_peers and not self._options.allow_weak:
             raise SinkRefused(
-                f"the stream {self._stream} has one replica in a cluster and accepts other "
-                "publishers, so messages lost in a rollback could appear to be purged; run nats "
+                f"the stream {self._stream} has one replica in a cluster, so messages lost in a "
+                "restart of its server could appear to be purged; run nats "
                 f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
             )
         # A server can lose messages but keep its sequence counter, so even a stream that is not
         # shared can hide a loss. allow_weak accepts that risk if messages are removed routinely.
         routine = self._options.allow_weak and (self._readers_remove or limit)
-        self._restart_hides_loss = config.num_replicas == 1 and not (has_peers or routine)
+        self._restart_hides_loss = not (self._clustered or routine)
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
@@ -324,31 +334,40 @@ class NatsSubject:
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
-    async def _stream_info(self) -> tuple[Any, int]:
-        """Return the stream's description and a non-zero hash of its creation time."""
-        response = await self._request("STREAM.INFO")
-        created = _native.xxh64(response["created"].encode()) >> 64 - _CREATED_BITS or 1
+    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str]:
+        """Return the stream's description, the hash of its creation time, and its leader's term."""
+        response = await self._request("STREAM.INFO", **arguments)
+        cluster = response.get("cluster") or {}
+        created = hash_created(response["created"])
+        leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
         found: Any = api.StreamInfo.from_response(response)
         # Without a leader, a replica responds with its own state, which may be out of date.
         if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
             raise SinkUnavailable(_NO_LEADER)
-        return found, created
+        return found, created, leader
 
     async def _find_consumers(self) -> set[tuple[str, str]]:
-        """Return the name and creation time of each JetStream consumer of the queue's subject."""
+        """Return the name and creation time of each permanent consumer of the queue's subject.
+
+        If any other consumer expires, the server discards the messages that it has not read.
+        """
         consumers: list[Any] = []
         while page := (await self._request("CONSUMER.LIST", offset=len(consumers)))["consumers"]:
             consumers += page
         return {
             (each["name"], each["created"])
             for each in consumers
+            if each["config"].get("durable_name")
+            and not (each["config"].get("inactive_threshold") or each["config"].get("mem_storage"))
             for pattern in each["config"].get("filter_subjects")
             or [each["config"].get("filter_subject") or ">"]
             if _matches(pattern, self._subject)
         }
 
-    def _receipt_for(self, seq: int) -> int:
-        return self._server << _SERVER_SHIFT | self._created << _SEQ_BITS | seq
+    def _receipt_for(self, seq: int, offset: Offset) -> int:
+        removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+        repairing = offset < self._repair_until
+        return Receipt(seq, self._created, self._server, repairing, removed).pack()
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
@@ -366,23 +385,35 @@ class NatsSubject:
     async def _find_last(self) -> tuple[Offset | None, int]:
         """Return the offset and receipt of the last stored message before any missing one.
 
-        Return (None, 0) if there is no such message.
+        The offset is None if there is no such message.
         """
         await self._check_settings()
         last = await self._message(subject=self._subject)
-        if last is not None and self._offset(last) == self._confirmed:
-            return self._confirmed, self._receipt_for(last.seq)
+        saved = Receipt.unpack(self.receipt)
+        found, receipt = await self._follow_chain(last, saved)
+        if last is None or not (limits := await self._limits_of_chain(last, saved)):
+            return found, receipt
+        offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
         end = self._confirmed or _NO_OFFSET
+        self._repair_until = max(self._repair_until, end, found or end, self._offset(last))
+        return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
+
+    async def _follow_chain(self, last: Any, saved: Receipt) -> tuple[Offset | None, int]:
+        """Implement `_find_last()` for gaps among the newest messages."""
+        end = self._confirmed or _NO_OFFSET
+        if last is not None and self._offset(last) == end:
+            return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
-        server, receipt = divmod(self.receipt, 1 << _SERVER_SHIFT)
-        if intact and last is None and server not in (0, self._server):
-            intact = self._trusts_removal_after_restart()
+        restarted = saved.server not in (0, self._server)
+        if intact and last is None and restarted and self._restart_hides_loss:
+            intact = not self._must_resend()
         links, receipts, contiguous = await self._chain(last)
         if intact:
             contiguous = max(contiguous, end)
             # Once the subject is empty, a later rollback has no unread message to remove.
-            server = self._server if last is not None and receipt else 0
-            receipts.setdefault(end, server << _SERVER_SHIFT | receipt)
+            kept = Receipt(saved.seq, saved.created).pack()
+            watched = last is not None and saved.seq
+            receipts.setdefault(end, self._receipt_for(saved.seq, end) if watched else kept)
         # The oldest message that _chain() found names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
@@ -399,21 +430,90 @@ class NatsSubject:
             )
         return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
 
-    def _trusts_removal_after_restart(self) -> bool:
-        """Return whether messages that disappeared around a server restart count as delivered.
+    async def _limits_of_chain(self, last: Any, saved: Receipt) -> list[tuple[Offset, int]]:
+        """Return the offset and sequence number of each message after which a gap may follow.
+
+        These are gaps that the newest messages do not show. (_NO_OFFSET, 0) stands for a gap at the
+        start of the subject. Raise SinkRefused if the operator must decide.
+        """
+        limits, end = [], self._confirmed or _NO_OFFSET
+        if saved.repairing:
+            message = saved.seq and await self._message(seq=saved.seq)
+            if message and message.subject == self._subject:
+                limits.append((self._offset(message), message.seq))
+            elif await self._confirmed_is_intact():
+                limits.append((end, saved.seq))
+            else:
+                limits.append((_NO_OFFSET, 0))
+        # Without a server hash, only the unconfirmed messages can have been lost unread.
+        unchecked = saved.server != self._server and (saved.server or self._offset(last) > end)
+        if unchecked and (gap := await self._find_gap(last, saved)):
+            # No choice is needed if the items after the gap are about to be sent anyway.
+            pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
+            if pending or (saved.server and self._must_resend()):
+                limits.append(gap)
+        return limits
+
+    async def _find_gap(self, last: Any, saved: Receipt) -> tuple[Offset, int] | None:
+        """Return the last message before the first one that a restart may have lost, if any."""
+        state, strict = self._state, self._restart_hides_loss and bool(saved.server)
+        vanished = (state.last_seq - state.messages - saved.removed) % REMOVED_MODULUS
+        if not vanished or (self._readers_remove and not strict):
+            return None
+        if strict and vanished != state.num_deleted:  # The oldest messages may be among them.
+            first = await self._message(seq=1, subject=self._subject, next=True)
+            if first is None or self._after(first) != _NO_OFFSET:
+                return _NO_OFFSET, 0
+        if (state.num_deleted or 0) > _DELETED_MAX:
+            return (_NO_OFFSET, 0) if strict else None
+        state = (await self._stream_info(deleted_details=True))[0].state
+        # NATS 2.9 lists lost messages separately, and only until its next restart.
+        listed = (*(state.deleted or ()), *((state.lost and state.lost.msgs) or ()))
+        deleted = {seq for seq in listed if state.first_seq <= seq <= state.last_seq}
+        if len(deleted) < state.last_seq - state.first_seq + 1 - state.messages:
+            return _NO_OFFSET, 0
+        holes = sorted(seq for seq in deleted if seq - 1 not in deleted and seq < last.seq)
+        if strict and len(holes) > _HOLES_MAX:
+            before = await self._last_before(holes[0])
+            return (self._offset(before), before.seq) if before else (_NO_OFFSET, 0)
+        for hole in holes[-_HOLES_MAX:]:
+            before = await self._last_before(hole)
+            after = await self._message(seq=hole, subject=self._subject, next=True)
+            offset, seq = (self._offset(before), before.seq) if before else (_NO_OFFSET, 0)
+            if (before or strict) and (after is None or self._after(after) != offset):
+                return offset, seq
+        # With limits retention, _find_last() recognizes the loss of the newest messages.
+        if self._readers_remove and self._offset(last) < (self._confirmed or _NO_OFFSET):
+            return self._offset(last), last.seq
+        return None
+
+    async def _last_before(self, seq: int) -> Any:
+        """Return the subject's last message before a sequence number, or None, by bisection."""
+        found, low, high = None, 1, seq
+        while low < high:
+            middle = (low + high) // 2
+            message = await self._message(seq=middle, subject=self._subject, next=True)
+            if message is not None and message.seq < seq:
+                found, low = message, message.seq + 1
+            else:
+                high = middle
+        return found
+
+    def _must_resend(self) -> bool:
+        """Return whether messages that disappeared around a restart count as lost.
 
         Raise SinkRefused if the operator must decide.
         """
-        if not self._restart_hides_loss:
-            return True
         if self._acked is None:
+            event = "has a new leader" if self._clustered else "was restarted with its server"
             raise SinkRefused(
-                f"the server has restarted and the stream {self._stream} has no messages on "
-                f"{self._subject}, so they were either purged or lost in a rollback; nothing was "
-                "sent or acked. Pass --acked skip if the server kept its data, or --acked resend "
-                "to send the acked items again and count those that are no longer stored as lost"
+                f"the stream {self._stream} {event}, and messages on {self._subject} may have "
+                "disappeared since the last check, so they were either removed by a reader or "
+                "lost; nothing was sent or acked. Pass --acked skip if the server kept its data, "
+                "or --acked resend to send the acked items again and count those that are no "
+                "longer stored as lost"
             )
-        return self._acked == "skip"
+        return self._acked == "resend"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
@@ -435,7 +535,7 @@ class NatsSubject:
             ):
                 offset = self._offset(message)
                 links[self._after(message)] = offset
-                receipts[offset] = self._receipt_for(message.seq)
+                receipts[offset] = self._receipt_for(message.seq, offset)
                 if CONTIGUOUS in message.headers:
                     contiguous = max(contiguous, offset)
                 at = message.seq + 1
@@ -452,7 +552,7 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        created, seq = divmod(self.receipt % (1 << _SERVER_SHIFT), 1 << _SEQ_BITS)
+        seq, created, *_ = Receipt.unpack(self.receipt)
         if seq and (message := await self._message(seq=seq)):
             return message.subject == self._subject and self._offset(message) >= self._confirmed
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
@@ -461,7 +561,7 @@ class NatsSubject:
         older = last is not None and self._offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        found, current = await self._stream_info()
+        found, current, _ = await self._stream_info()
         if created not in (0, current):  # The receipts of earlier versions have no creation time.
             return False
         return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
@@ -503,7 +603,7 @@ class NatsSubject:
             batch = batch[:1]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
-        if self.receipt and not await self._confirmed_is_intact():
+        if self._confirmed and self.receipt and not await self._confirmed_is_intact():
             raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
@@ -531,7 +631,7 @@ class NatsSubject:
         accepted = _count_accepted([acks[number] for number in range(len(batch))])
         await self._check_nothing_discarded()
         self._last = self._confirmed = batch[accepted - 1].offset
-        self.receipt = self._receipt_for(acks[accepted - 1]["seq"])
+        self.receipt = self._receipt_for(acks[accepted - 1]["seq"], self._last)
         return accepted
 
     async def _is_gone(self, seq: int | None) -> bool:

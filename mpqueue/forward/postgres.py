@@ -20,10 +20,14 @@ negated offset is trusted again only if the table is logged and still has a row 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
 
-Replacing mpq_message has the same effect. The sink's receipt is therefore the table's OID. If that
+Replacing mpq_message has the same effect. The sink's receipt therefore identifies the table. If it
 changes and the new table lacks this queue's last row, the operator decides whether to resend. The
 receipt also records whether readers had deleted all rows up to the sink offset. A replacement
 cannot have removed an unread row then, so no decision is needed.
+
+OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
+database's OID, the cluster's system identifier and the transaction that created the table. The
+transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -47,6 +51,7 @@ import psycopg
 from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
@@ -100,6 +105,17 @@ _VERIFY = (
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
+_IDENTITY = (
+    "concat_ws(' ', 'mpq_message'::regclass::oid, "
+    "(SELECT oid FROM pg_database WHERE datname = current_database()), "
+    # The dependency of the table's row type is written once, when the table is created.
+    "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
+    "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
+)
+# A connection pooler can switch servers between transactions, so every write compares this value.
+_LOCATION = (
+    "concat_ws(' ', 'mpq_message'::regclass::oid, extract(epoch FROM pg_postmaster_start_time()))"
+)
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -110,9 +126,9 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
-# A receipt holds the table's OID. If the table had none of this queue's rows, the bits above the
-# OID hold the sequence number of the sink offset at that time.
-_OID_BITS = 32
+# A receipt holds the table's identity. If the table had none of this queue's rows, the higher bits
+# hold the sequence number of the sink offset at that time.
+_IDENTITY_BITS = 32
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -156,6 +172,9 @@ class PostgresTables:
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
         self.receipt = 0
+        self.unverified: list[str] = []
+        self._cluster = ""  # The system identifier, or "" if this user cannot read it.
+        self._location = b""  # The value of _LOCATION at the last check.
         self._acked: str | None = None
         self._plain = False  # Whether _PLAIN was true at the last check.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
@@ -191,6 +210,14 @@ class PostgresTables:
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
             self._check_access()
+            self._cluster, self.unverified = "", []
+            try:
+                query = "SELECT system_identifier::text FROM pg_control_system()"
+                self._cluster = str(int(self._session.execute(query).fetchone()[0]))
+            except (errors.ProgrammingError, errors.FeatureNotSupported):
+                self.unverified.append(
+                    "whether the cluster was replaced, because pg_control_system() is not permitted"
+                )
 
     def _check_access(self) -> None:
         """Raise unless this user can write to mpq_message and count the written rows."""
@@ -240,19 +267,23 @@ class PostgresTables:
         `last` is the sink offset. It must have been read before this call.
         """
         execute, previous = self._session.execute, self.receipt
-        oid = "'mpq_message'::regclass::oid"
+        where = f"{_IDENTITY}, {_LOCATION}"
         rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
         try:
-            table, has_rows, has_last = execute(
+            *found, has_rows, has_last = execute(
                 # ORDER BY makes the server use the index instead of scanning other queues' rows.
-                f"SELECT {oid}, (SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
+                f"SELECT {where}, "
+                f"(SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
                 f"EXISTS ({rows} AND epoch = %s AND seq = %s)",
                 [self._queue, self._queue, *last],
             ).fetchone()
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            table, has_rows, has_last = execute(f"SELECT {oid}, true, false").fetchone()
-        self.receipt = table if has_rows else table | max(0, last[1]) << _OID_BITS
-        drained_at, known_table = divmod(max(previous, ~previous), 1 << _OID_BITS)
+            *found, has_rows, has_last = execute(f"SELECT {where}, true, false").fetchone()
+        # A SQL_ASCII database returns text as bytes.
+        identity, self._location = (v if isinstance(v, bytes) else v.encode() for v in found)
+        table = _native.xxh64(identity + self._cluster.encode()) >> 64 - _IDENTITY_BITS or 1
+        self.receipt = table if has_rows else table | max(0, last[1]) << _IDENTITY_BITS
+        drained_at, known_table = divmod(max(previous, ~previous), 1 << _IDENTITY_BITS)
         return bool(previous) and not (known_table == table or drained_at == last[1] or has_last)
 
     def _must_resend(self) -> bool:
@@ -303,7 +334,7 @@ class PostgresTables:
         epoch = batch[0].offset[0]
         if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
-        self.receipt %= 1 << _OID_BITS
+        self.receipt %= 1 << _IDENTITY_BITS
         stored: set[Offset] | None = None
         with self._errors():
             while True:
@@ -367,7 +398,7 @@ class PostgresTables:
         The statement `verify` runs last, and rolls everything back if it fails.
         """
         key, name = self._queue.hex.encode(), self._quoted
-        condition = b"'mpq_message'::regclass::oid = %d" % self.receipt
+        condition = b"%b = '%b'" % (_LOCATION.encode(), self._location)
         if self._plain:
             condition += b" AND " + _PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)

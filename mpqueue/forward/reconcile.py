@@ -151,7 +151,7 @@ class Reconciler:
             epoch, seq = offset_of(base.position)
             inherited = state._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             position = position_of(self._open(base.uuid, inherited))
-            if position == base.position:
+            if position >= base.position:
                 verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
             return position
 

@@ -50,8 +50,9 @@ class Source(NamedTuple):
     origin_uuid: str = ""
     """The UUID of the original queue, which all of its backups share."""
     receipt: int = 0
-    """The sink's `receipt` for the confirmed record, or 0 if it has none. If that record was lost,
-    or no record is confirmed, the value is negative, and `~receipt` is the last known receipt."""
+    """The last `receipt` that the sink reported, or 0 if there is none. If the confirmed record was
+    lost, or no record is confirmed, the value is the bitwise complement of that receipt, which is
+    negative. `~source.receipt` then gives the receipt that the sink reported."""
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""

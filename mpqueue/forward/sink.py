@@ -179,6 +179,8 @@ def open_sink(
     if (plugin := load_plugin(GROUP, scheme)) is not None:
         return plugin(url, options)  # type: ignore[no-any-return]
     known = ", ".join(_MODULES)
+    # In USER:PASSWORD@HOST, the text before the colon is a credential.
+    shown = "of this URL" if re.match("[^:]*:(?!//).*@", url, re.DOTALL) else repr(scheme)
     raise ValueError(
-        f"no sink has the scheme {scheme!r}; use one of {known}, or install a {GROUP} plugin"
+        f"no sink has the scheme {shown}; use one of {known}, or install a {GROUP} plugin"
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpqueue._model.ledger import Base, Bases, Change, Span
 from mpqueue._model.offset import Offset
@@ -23,6 +23,7 @@ PROGRESS_NAME = "progress"
 """The file that holds a copy of the header of `forward`."""
 UNSAVED = -1
 _OUTDATED = -2
+_DECIMAL_RECEIPT_BITS = 104
 
 _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
 _LEDGER_LOST = {
@@ -79,10 +80,15 @@ class State(NamedTuple):
     size: int = 0
 
     def pack(self) -> bytes:
-        """Return the encoded header. It omits a `since` of 0, so that the largest values fit."""
+        """Return the encoded header.
+
+        So that the largest values fit, a `since` of 0 is omitted and a long receipt is hexadecimal.
+        """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
+        if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
+            fields["receipt"] = f"{self.receipt:x}"
         return sector_record.pack(fields)
 
     @property
@@ -96,6 +102,10 @@ class State(NamedTuple):
         return (self.epoch, self.seq) if self.seq else None
 
 
+def _decode(receipt: int | str = 0, **fields: Any) -> State:
+    return State(receipt=int(receipt, 16) if isinstance(receipt, str) else receipt, **fields)
+
+
 def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> State | None:
     """Return the header of a state file of the queue whose files have the UUID `queue`.
 
@@ -103,7 +113,7 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     """
     try:
         with open(os.path.join(directory, name), "rb") as file:
-            state = sector_record.unpack(file.read(sector_record.SIZE), State)
+            state = sector_record.unpack(file.read(sector_record.SIZE), _decode)
     except OSError:
         return None
     return state if state is not None and state.queue == queue else None
@@ -127,11 +137,11 @@ def newest(state: State, progress: State | None) -> State:
 def current_contents(directory: Path) -> bytes:
     """Return the contents of `forward`, with the header that `newest()` selects."""
     try:  # Read the copy first, so that a running forwarder cannot make it the newer one.
-        progress = sector_record.unpack(read_file(directory / PROGRESS_NAME), State)
+        progress = sector_record.unpack(read_file(directory / PROGRESS_NAME), _decode)
     except (FileNotFoundError, FormatError):
         progress = None
     data = read_file(directory / NAME)
-    state = sector_record.unpack(data[: sector_record.SIZE], State)
+    state = sector_record.unpack(data[: sector_record.SIZE], _decode)
     if state is None or progress is None or progress.queue != state.queue:
         return data
     header = newest(state, progress)
@@ -183,7 +193,7 @@ def _check_file(directory: Path, queue: str, name: str) -> list[Finding]:
 def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
     if not data:  # The file stays empty until the forwarder's first successful connection.
         return []
-    state = sector_record.unpack(data[: sector_record.SIZE], State)
+    state = sector_record.unpack(data[: sector_record.SIZE], _decode)
     if state is None:
         return [Finding("warning", name, 0, -1, f"the header is corrupt, {_LEDGER_LOST[name]}")]
     if state.queue != queue:

@@ -95,6 +95,8 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError(
             "PATH is not a directory and looks like a URL; pass the queue directory first"
         )
+    if re.search("[:=@]", str(args.key_file)) and not os.path.exists(args.key_file):
+        raise exit_codes.UsageError("--key-file looks like a URL; pass the path of a key file")
     sink = _sink(args)
     with key_file.open_queue(args.path, args.key_file) as queue:
         with exit_codes.as_usage_error(ValueError):
@@ -119,7 +121,11 @@ def run(args: argparse.Namespace) -> int:
                         f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
                         "next run resends or counts as lost"
                     )
-                unverified = getattr(sink, "unverified", ())
+                unverified = list(getattr(sink, "unverified", ()))
+                if args.allow_weak:
+                    unverified.append(
+                        "whether the sink keeps confirmed items, because --allow-weak skips checks"
+                    )
                 status = "connected" if unverified or forwarder.missing else "OK"
                 output.report(
                     f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued"

@@ -9,7 +9,7 @@ import time
 from types import FrameType
 from typing import Self
 
-from mpqueue._util.signals import DUPLICATE_WINDOW_S, not_ignored
+from mpqueue._util.signals import DUPLICATE_WINDOW_S, keep_exit_statuses, not_ignored
 from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
 
@@ -44,8 +44,10 @@ class SignalPipe:
 class Interrupts:
     """Context manager that raises KeyboardInterrupt on SIGINT and Terminated on SIGTERM.
 
-    A signal that the process ignores on entry stays ignored. A second signal makes the process exit
-    immediately, unless it arrives within `DUPLICATE_WINDOW_S` of the first.
+    If the process ignores one of them on entry, it stays ignored. A second signal makes the process
+    exit immediately, unless it arrives within `DUPLICATE_WINDOW_S` of the first.
+
+    An ignored SIGCHLD is reset to its default, because it would discard exit statuses.
     """
 
     number = 0
@@ -57,8 +59,11 @@ class Interrupts:
         sys.unraisablehook = self._unraisable
         for number in self._previous:
             signal.signal(number, self._raise)
+        self._ignored_children = keep_exit_statuses()
 
     def __exit__(self, *_: object) -> None:
+        if self._ignored_children:
+            signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         for number, handler in self._previous.items():
             signal.signal(number, handler)
         sys.unraisablehook = self._hook

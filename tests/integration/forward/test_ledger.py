@@ -131,5 +131,5 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     counts = dict.fromkeys(State._fields, 10**13 - 1)
     epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running"), 10**16 - 1)
     rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
-    rest |= {"since": 0, "receipt": 2**104 - 1}  # The forwarder resets `since` before it saves.
+    rest |= {"since": 0, "receipt": -(2**128)}  # The forwarder resets `since` before it saves.
     State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923}).pack()

@@ -6,6 +6,7 @@ through its exit status.
 
 from __future__ import annotations
 
+import gzip
 import itertools
 import json
 import os
@@ -22,7 +23,7 @@ import mpqueue
 from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
-from mpqueue.forward import Forwarder, forwarder, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, forwarder, open_sink
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -320,3 +321,77 @@ def test_a_file_that_was_emptied_without_a_copy_requires_a_choice(
         assert "the file was emptied" in forward_once(url, code=7)
     assert f"{resent} resent, 0 lost" in forward_once(url, "--acked", choice)
     assert "0 resent, 0 lost" in forward_once(url)
+
+
+@pytest.mark.parametrize("how", ["copytruncate", "compressed", "renamed", "overwritten"])
+@pytest.mark.parametrize("first_line", ["foreign", "torn"])
+def test_a_copy_without_a_complete_line_has_lost_the_items_of_its_file(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, first_line: str, how: str
+) -> None:
+    q, out = open_queue(), tmp_path / "out"
+    q.put(b"in an earlier file")
+    forward_once(f"file:{out}")
+    out.rename(tmp_path / "out.2")
+    out.write_bytes(b"{}\n" if first_line == "foreign" else b"")
+    q.put_many([b"1", b"2"])
+    forward_once(f"file:{out}")
+    kept = out.read_bytes()[: 3 if first_line == "foreign" else 70]
+    out.write_bytes(kept if how in ("renamed", "overwritten") else b"")
+    if how == "renamed":
+        out.rename(tmp_path / "out.1")
+    elif how == "copytruncate":
+        (tmp_path / "out.1").write_bytes(kept)
+    elif how == "compressed":
+        (tmp_path / "out.1.gz").write_bytes(gzip.compress(kept))
+    assert "2 resent, 0 lost" in forward_once(f"file:{out}")
+    assert "0 resent, 0 lost" in forward_once(f"file:{out}")
+
+
+def test_an_unknown_exit_status_confirms_nothing(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, url = open_queue(), "exec:cat >/dev/null; exit 3"
+    q.put(b"1")
+    previous = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        with pytest.raises(SinkRefused, match="exit status is unknown"):
+            Forwarder(q, open_sink(url), retry_timeout=0).run(once=True)
+        assert "exit status 3" in forward_once(url, "--retry-timeout", "0s", code=74)
+    finally:
+        signal.signal(signal.SIGCHLD, previous)
+    assert len(q) == 1
+
+
+def test_check_reports_what_allow_weak_skips_as_unknown(
+    open_queue: OpenQueue, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert (
+        main(["forward", open_queue().path, f"file:{tmp_path}/o", "--check", "--allow-weak"]) == 0
+    )
+    text = capfd.readouterr().err
+    assert "unknown: whether the sink keeps" in text
+    assert ": OK" not in text
+
+
+@pytest.mark.parametrize("option", ["--name", "--key-file"])
+def test_a_url_in_another_option_is_not_shown(
+    open_queue: OpenQueue, forward_once: ForwardOnce, option: str
+) -> None:
+    open_queue()
+    assert "secret" not in forward_once("exec:cat", option, "redis://:secret@host", code=2)
+
+
+def test_a_rotated_copy_is_flushed(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    out, copy, flushed = tmp_path / "out", tmp_path / "out.1", set()
+    open_queue().put(b"1")
+    forward_once(f"file:{out}")
+    copy.write_bytes(out.read_bytes())
+    os.truncate(out, 0)
+    monkeypatch.setattr(os, "fdatasync", lambda fd: flushed.add(os.fstat(fd).st_ino))
+    forward_once(f"file:{out}")
+    assert copy.stat().st_ino in flushed

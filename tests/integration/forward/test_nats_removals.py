@@ -6,10 +6,13 @@ The tests share one server. Each creates a stream and consumes, trims, rolls bac
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -18,6 +21,7 @@ from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import Forwarder, SinkError, SinkUnavailable, Source, open_sink
+from mpqueue.forward.reconcile import Reconciler
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -362,3 +366,143 @@ def test_snapshot_that_is_restored_into_a_running_server_and_purged_causes_a_res
     create_stream(nats, 3)
     nats.call(lambda js: js.purge_stream("mpq"))
     assert "2 resent, 0 lost" in forward_once(nats.url)
+
+
+@pytest.mark.parametrize("consumer", [{}, {"durable_name": "a"}], ids=["ephemeral", "durable"])
+def test_interest_stream_whose_consumer_can_expire_is_refused(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, consumer: dict[str, str]
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    create_stream(nats, retention="interest", subjects=[f"mpq.spool.{q.uuid}"])
+    nats.call(lambda js: js.add_consumer("mpq", inactive_threshold=3600, **consumer))
+    assert "add a durable consumer" in forward_once(nats.url, code=74)
+    assert len(q) == 1
+
+
+def restart_without(nats: Nats, *numbers: int) -> None:
+    """Restart the server. Deleted messages stand in for those that a power cut has lost."""
+    for number in numbers:
+        nats.call(partial(lambda js, seq: js.delete_msg("mpq", seq), seq=number))
+    nats.process.terminate()
+    nats.process.wait()
+    nats.start()
+
+
+FIVE = [b"1", b"2", b"3", b"4", b"5"]
+
+
+@pytest.mark.parametrize(
+    ("retention", "gone", "resent"),
+    [
+        ("limits", [3], 3),
+        ("limits", [1], 5),
+        ("limits", [2, 5], 4),
+        ("workqueue", [4, 5], 2),
+    ],
+)
+def test_messages_that_disappear_at_a_restart_require_a_choice(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    retention: str,
+    gone: list[int],
+    resent: int,
+) -> None:
+    q = open_queue()
+    create_stream(nats, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    q.put_many(FIVE)
+    forward_once(nats.url)
+    restart_without(nats, *gone)
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert f"{resent} resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+    q.put(b"6")
+    assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(nats.url)
+    assert stored_bodies(nats) == {*FIVE, b"6"}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_a_message_file_that_lost_its_end_is_detected_although_the_next_file_is_intact(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restarts: int
+) -> None:
+    items = [b"%d" % number + bytes(900_000) for number in range(11)]
+    open_queue(retain=3600).put_many(items, atomic=False)
+    forward_once(nats.url, "--create")
+    nats.kill()
+    first, _ = sorted(nats.directory.glob("data/**/msgs/*.blk"))
+    os.truncate(first, first.stat().st_size - 1_000_000)
+    nats.start()
+    if restarts == 2:
+        nats.kill()
+        nats.start()
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert " 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    assert len(stored_bodies(nats)) == len(items)
+
+
+def stored_bodies(nats: Nats) -> set[bytes]:
+    """Read the stream without a consumer, which a work queue would not permit."""
+
+    async def read(js: Any) -> set[bytes]:
+        state = (await js.stream_info("mpq")).state
+        found, seq = set(), 0
+        while seq < state.last_seq:
+            message = await js.get_msg("mpq", seq + 1, subject="mpq.>", next=True)
+            found.add(message.data)
+            seq = message.seq
+        return found
+
+    return nats.call(read)  # type: ignore[no-any-return]
+
+
+@pytest.mark.parametrize("writes", [0, 1])
+def test_an_interrupted_resend_is_not_hidden_by_the_messages_after_the_gap(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, writes: int
+) -> None:
+    def write(batch: Any) -> int:
+        if running.resent == writes:
+            raise SinkUnavailable("interrupted")
+        return original(batch)
+
+    q = open_queue()
+    q.put_many(FIVE)
+    forward_once(nats.url, "--create")
+    restart_without(nats, 2, 3)
+    sink = open_sink(nats.url)
+    original, sink.write = sink.write, write  # type: ignore[method-assign]
+    running = Forwarder(q, sink, batch=1, acked="resend", retry_timeout=0)
+    with pytest.raises(SinkUnavailable, match="interrupted"):
+        running.run(once=True)
+    assert f"{4 - writes} resent, 0 lost" in forward_once(nats.url)
+    assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.mark.parametrize("removal", ["seen", "skipped", "of another subject"])
+def test_a_restart_after_an_explained_removal_needs_no_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, removal: str
+) -> None:
+    q = open_queue()
+    create_stream(nats, 1)
+    q.put_many(FIVE)
+    forward_once(nats.url)
+    if removal == "seen":
+        nats.call(lambda js: js.purge_stream("mpq", keep=3))
+        nats.call(lambda js: js.delete_msg("mpq", 5))
+        forward_once(nats.url)
+    restart_without(nats, *{"seen": [], "skipped": [4]}.get(removal, [1]))
+    if removal == "skipped":
+        forward_once(nats.url, "--acked", "skip")
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+
+
+def test_a_gap_in_an_unconfirmed_batch_is_resent_without_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put_many(FIVE)
+    with mock.patch.object(Reconciler, "confirm", side_effect=SinkUnavailable("stopped")):
+        forward_once(nats.url, "--create", "--retry-timeout", "0s", code=74)
+    restart_without(nats, 3)
+    assert "3 sent, 2 skipped" in forward_once(nats.url)
+    assert stored_bodies(nats) == set(FIVE)

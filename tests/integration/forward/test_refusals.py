@@ -51,6 +51,7 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("postgresql://me:a@secret@h/db", "%40"),
         ("host=h password=secret", "not a URL"),
         ("secret@host:4222", "not a URL"),
+        ("secret:x@host", "no sink has the scheme"),
         ("password=secret host=::1", "not a URL"),
         ("redis://:secret#1@h", "%23"),
         ("redis://127.0.0.1:1?db=1&secret=red", "option 2"),
@@ -712,3 +713,44 @@ def test_a_table_that_was_seen_drained_can_be_replaced(
         assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url)
     else:
         assert "may have been replaced" in forward_once(url, code=7)
+
+
+def test_a_table_with_the_same_oid_in_another_cluster_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    """A function that shadows pg_control_system() stands in for the other cluster."""
+    q, url, client = schema
+    url += "%2Cpg_catalog"
+    q.put(b"1")
+    forward_once(url)
+    client.execute("DELETE FROM mpq_message")
+    function = "FUNCTION pg_control_system(OUT system_identifier bigint, OUT other int)"
+    client.execute(f"CREATE {function} LANGUAGE sql AS 'SELECT 1::bigint, 1'")
+    assert "may have been replaced" in forward_once(url, code=7)
+    assert "1 resent" in forward_once(url, "--acked", "resend")
+
+
+def test_routine_changes_do_not_make_a_table_look_replaced(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    client.execute("TRUNCATE mpq_message; ALTER TABLE mpq_message ADD note text")
+    client.execute("VACUUM (FULL, FREEZE) mpq_message, pg_depend")
+    assert "0 resent, 0 lost" in forward_once(url)
+
+
+def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    (q, url, client), copy = schema, tmp_path / "copy"
+    q.put(b"1")
+    forward_once(url)
+    mpqueue.backup(q.path, copy)
+    q.put(b"2")
+    forward_once(url)
+    replace_message_table(client)
+    forward_once(url, path=copy, code=7)
+    forward_once(url, "--acked", "skip", path=copy)
+    assert "0 resent, 0 lost" in forward_once(url, path=copy)

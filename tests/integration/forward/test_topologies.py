@@ -263,3 +263,27 @@ def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
         options = "--name", "other", "--acked=skip", *RETRY
         assert "has one replica in a cluster" in forward_once(url, *options, code=7)
         assert "--replicas 3" in forward_once(url, *options, "--allow-weak")
+
+
+@pytest.mark.exhaustive
+def test_a_gap_under_a_new_nats_leader_requires_a_choice(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    async def step_down(js: Any) -> Any:
+        return await js._api_request("$JS.API.STREAM.LEADER.STEPDOWN.mpq")
+
+    async def has_gap(js: Any) -> Any:
+        with contextlib.suppress(Exception):  # An earlier attempt may have deleted the message.
+            await js.delete_msg("mpq", 2)
+        return (await js.stream_info("mpq")).state.num_deleted
+
+    for cluster in run_server("nats", NatsCluster):
+        q.put_many([b"2", b"3"])
+        forward_once(cluster.url, "--create", *RETRY)
+        old = cluster.leader()
+        cluster.ask(old, has_gap)
+        while cluster.leader() is old:
+            cluster.ask(old, step_down)
+        assert "--acked resend" in forward_once(cluster.url, *RETRY, code=7)
+        assert " 0 lost" in forward_once(cluster.url, "--acked", "resend", *RETRY)
+        assert cluster.ask(old, lambda js: js.get_msg("mpq", 4)).data == b"2"

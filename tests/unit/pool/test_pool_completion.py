@@ -4,6 +4,7 @@ import asyncio
 import gc
 import multiprocessing
 import os
+import signal
 import sqlite3
 import subprocess
 import threading
@@ -156,6 +157,28 @@ def test_a_returned_process_must_have_succeeded(rig: Rig, kind: str) -> None:
     rig.put("3", "0")
     assert run(rig, handle).done == 1
     assert "status 3" in rig.dead()[0].reason
+
+
+@pytest.mark.parametrize("cause", ["inherited", "ignored by the job", "reaped"])
+def test_a_lost_exit_status_is_not_a_success(rig: Rig, cause: str) -> None:
+    def handle(_: object) -> object:
+        if cause == "inherited":
+            subprocess.run(["false"], check=True)
+            return None
+        if cause == "reaped":
+            os.waitpid((child := subprocess.Popen(["false"])).pid, 0)
+            return child
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        return subprocess.run(["false"], check=False)
+
+    rig.put("job")
+    inherited = signal.SIG_IGN if cause == "inherited" else signal.SIG_DFL
+    previous = signal.signal(signal.SIGCHLD, inherited)
+    try:
+        assert run(rig, handle).done == 0
+    finally:
+        signal.signal(signal.SIGCHLD, previous)
+    assert "status" in rig.dead()[0].reason
 
 
 def test_an_uncommitted_batch_fails_the_job(rig: Rig) -> None:
