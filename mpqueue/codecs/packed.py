@@ -196,8 +196,11 @@ def _stored_as_text() -> tuple[type, ...]:
 def _check_types(sent: object, received: object) -> None:
     """Raise ValueError if a part of `sent` was converted to text, or from text to bytes."""
     if isinstance(sent, dict) and isinstance(received, dict):
-        for name in sent.keys() & received.keys():
-            _check_types(sent[name], received[name])
+        # Fields are matched by name. The entries of a dict whose keys were converted keep their
+        # order.
+        for (name, field), other in zip(sent.items(), itertools.cycle(received)):
+            kept = name if name in received else other
+            _check_types((name, field), (kept, received[kept]))
     elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         for pair in zip(sent, received, strict=False):
             _check_types(*pair)

@@ -398,7 +398,8 @@ class QueueListener(logging.handlers.QueueListener):
         Args:
             record: A record that was read from the queue.
         """
-        record = self.prepare(record)
+        if (prepared := self.prepare(record)) is not record:
+            watch.replace_record(record := prepared)
         for handler in self.handlers:
             if self.respect_handler_level and record.levelno < getattr(handler, "level", 0):
                 continue

@@ -103,6 +103,8 @@ class _Wrapped:
                 wrappers[name] = _call
         if isinstance(handler, logging.handlers.HTTPHandler):
             wrappers["getConnection"] = _checked_connection
+        if getattr(type(handler), "send", None) is logging.handlers.SocketHandler.send:
+            wrappers["send"] = _checked_send
         self._wrappers: dict[str, Any] = {
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
             for name, wrapper in wrappers.items()
@@ -248,6 +250,12 @@ def write(receiver: Any, record: logging.LogRecord) -> None:
     _watched_handle(receiver)(record)
 
 
+def replace_record(record: logging.LogRecord) -> None:
+    """Treat `record` as the queued record for the rest of this thread's attempt, if it has one."""
+    if (attempt := _current()) and not attempt.nested and record is not None:
+        attempt.record = record
+
+
 def flush(attempts: list[Attempt]) -> set[int]:
     """Flush the handlers that buffered the records of a batch.
 
@@ -321,11 +329,12 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         # that another handler logs meanwhile. The queued record and its copies are recognized by
         # their creation time.
         is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
-        if not (is_current or attempt.buffering):
-            # A buffering handler may write earlier records of the batch during this call, and a
-            # record that quotes the queued one passes its message on. In both cases, an error
-            # counts as a failure of this attempt.
-            if (policy == "batch" and attempt.batch) or _quotes(record, attempt.record):
+        # Another record also carries the queued message if the listener itself passes it, or if it
+        # quotes that message. Any remaining record is one that a handler logs for its own purposes.
+        if attempt.nested and not (
+            is_current or attempt.buffering or _quotes(record, attempt.record)
+        ):
+            if policy == "batch" and attempt.batch:  # This call may write earlier queued records.
                 return method(record)
             return _handle_unrelated(attempt, method, record)
         if is_current and key in attempt.skipped:
@@ -420,12 +429,20 @@ def _checked_connection(
     class Response(connection.response_class):  # type: ignore[misc, name-defined]
         def begin(self) -> None:
             super().begin()
-            if self.status >= 400:
+            # HTTPHandler does not follow redirects. Only 303 means that the request was processed.
+            if self.status >= 300 and self.status != 303:
                 raise ConnectionError(f"the server answered {self.status} {self.reason}")
 
     if _current():
         connection.response_class = Response
     return connection
+
+
+def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: bytes) -> None:
+    """Raise if a SocketHandler has dropped `data` during a listener's write."""
+    send(data)
+    if not handler.sock and _current():
+        raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
 
 
 def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
@@ -439,7 +456,4 @@ def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
     if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:
         target = handler.target
         return target is None or (_has_discarded(target, record) and bool(target.filter(record)))
-    base = logging.handlers.SocketHandler
-    if not isinstance(handler, base):
-        return False
-    return kind.emit is base.emit and kind.send is base.send and not handler.sock
+    return False

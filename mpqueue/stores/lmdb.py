@@ -61,7 +61,8 @@ class LmdbStore:
             headroom.create()
             handles.append(open_env())
 
-        self._database = Database(self.path, os.path.join(self.path, "in-use"), connect, headroom)
+        lock, data = (os.path.join(self.path, name) for name in ("in-use", "data.mdb"))
+        self._database = Database(self.path, lock, connect, headroom, data_file=data)
 
     def _why_foreign(self) -> str | None:
         if self._headroom.exists() or not os.path.getsize(os.path.join(self.path, "data.mdb")):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import tempfile
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._util.extras import library
+from mpqueue.exceptions import QueueRemoved
 from mpqueue.stores.base import Op, prepare_directory
 from mpqueue.stores.entry import ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
@@ -78,6 +80,7 @@ class RocksdbStore:
         )
         self._options = {durable: self._rocks.WriteOptions() for durable in (False, True)}
         self._options[True].sync = True
+        self._log = 0  # The number of the newest write-ahead log that has been seen.
 
     def _why_foreign(self) -> str | None:
         if self._headroom.exists():
@@ -161,7 +164,26 @@ class RocksdbStore:
             Exception: RocksDB reported an error, which is propagated unchanged.
         """
         self._database.check_present()
+        self._check_log()
         self._headroom.commit(self, ops, partial(self._write, ops, durable), self._compact)
+
+    def _check_log(self) -> None:
+        """Raise QueueRemoved if the write-ahead log was deleted, for example by a cleanup job.
+
+        RocksDB itself deletes a log only after it has created one with a higher number.
+        """
+        if os.path.exists(f"{self.path}/{self._log:06}.log"):
+            return
+        with contextlib.suppress(PermissionError):  # The process has dropped its privileges.
+            logs = (re.fullmatch(r"(\d+)\.log", name) for name in os.listdir(self.path))
+            newest = max((int(found[1]) for found in logs if found), default=-1)
+            if newest < self._log:
+                raise QueueRemoved(
+                    errno.ENOENT,
+                    f"{self.path}: the write-ahead log (*.log) was deleted while in use; nothing "
+                    "was written. Close the store to save its items, and open it again",
+                )
+            self._log = newest
 
     def _compact(self) -> int:
         """Return the space of deleted items to the filesystem, if no items remain.

@@ -77,6 +77,7 @@ class Database:
         connect: Opens the database and appends the handles, which need a `close()` method, to the
             list that it is given. It must not refer to the store.
         headroom: The disk space that `connect` may use if the disk is full.
+        data_file: The file that receives the commits, if `path` is a directory that has one.
         resumable: Whether the library can open the database again after losing its handles.
 
     Raises:
@@ -91,6 +92,7 @@ class Database:
         connect: Callable[[list[Any]], None],
         headroom: Headroom,
         *,
+        data_file: str | None = None,
         resumable: bool = True,
     ) -> None:
         self._path, self._lock_path = path, lock_path
@@ -99,7 +101,8 @@ class Database:
         # One lock per process ID, because a forked child could inherit a lock that is held.
         self._resuming: dict[int, threading.RLock] = {}
         self._open(_lock_file(lock_path, 0, descriptors.stat_first(path)))
-        self._opened = os.stat(path)
+        self._watched = data_file or path
+        self._opened = os.stat(self._watched)
 
     def _open(self, lock: descriptors.Descriptor) -> None:
         session = _Session(lock)
@@ -152,7 +155,7 @@ class Database:
         The database libraries do not detect this, and would keep writing to the old files.
         """
         try:
-            present = os.path.samestat(os.stat(self._path), self._opened)
+            present = os.path.samestat(os.stat(self._watched), self._opened)
         except FileNotFoundError:
             present = False
         except PermissionError:  # The process has dropped its privileges.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 import gc
 import itertools
+import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
@@ -131,22 +132,31 @@ def _max_item(path: str) -> int:
         return int(view.meta.options["max_item"])
 
 
-def _identity(id: bytes, enqueued_at: float, body: bytes, location: bytes = b"") -> bytes:
-    """Return a deduplication key made of an exported item's ID, location, enqueue time and body.
+def _identity(
+    id: bytes,
+    enqueued_at: float,
+    body: bytes,
+    headers: Mapping[str, str] | None,
+    location: bytes = b"",
+) -> bytes:
+    """Return a deduplication key made of an exported item's ID, location, enqueue time and content.
 
     The enqueue time distinguishes items that share an ID because their queue was rolled back. The
-    hash of the body distinguishes the items that a filter has made from one exported item.
+    hash of the body and headers distinguishes the items that a filter has made from one exported
+    item.
     """
+    if headers:
+        body += json.dumps(headers, sort_keys=True).encode()
     return b"%b@%b/%d/%d" % (id, location, enqueued_at * 1000, xxh64(body))
 
 
 class _Importer:
     """Puts batches of imported items, skipping items imported earlier.
 
-    An exported item counts as already imported if an earlier item had the same ID, body, enqueue
-    time and location (see `framing.location_of`). Its own deduplication key does not identify it,
-    because unrelated items may share a key. Only an item without an ID is identified by that key.
-    Repeats are detected only within the queue's `key_window`.
+    An exported item counts as already imported if an earlier item had the same ID, body, headers,
+    enqueue time and location (see `framing.location_of`). Its own deduplication key does not
+    identify it, because unrelated items may share a key. Only an item without an ID is identified
+    by that key. Repeats are detected only within the queue's `key_window`.
     """
 
     def __init__(
@@ -214,7 +224,9 @@ class _Importer:
             if key or location or not identity or uuid in identity or codec not in codecs:
                 yield entry
                 continue
-            identity = _identity(identity, metadata.enqueued_at / 1e9 if metadata else 0, body)
+            identity = _identity(
+                identity, metadata.enqueued_at / 1e9 if metadata else 0, body, headers
+            )
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -260,7 +272,9 @@ class _Importer:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = _identity(entry.id, entry.metadata.enqueued_at / 1e9, body, entry.location)
+        identity = _identity(
+            entry.id, entry.metadata.enqueued_at / 1e9, body, entry.headers, entry.location
+        )
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or entry.metadata.origin.startswith(self._uuid):
@@ -304,7 +318,9 @@ class _Importer:
             self.flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    _identity(each.id.encode(), enqueued_at, self._plaintext(each.body))
+                    _identity(
+                        each.id.encode(), enqueued_at, self._plaintext(each.body), each.headers
+                    )
                     for each in view.items(unacked_only=False)
                     if each.key
                     # Also match input that has no enqueue times.

@@ -637,3 +637,14 @@ def test_items_with_one_id_and_different_bodies_are_all_imported(
     parts = b"".join(line.replace(b"whole", part) for part in (b"a", b"b", b"a"))
     assert run("import", tmp_path / "target", stdin=parts)[0] == 0
     assert [body for body, _, _ in drained(tmp_path / "target")] == [b"a", b"b"]
+
+
+def test_items_that_differ_only_in_headers_are_all_imported(
+    run: Run, spool: Path, tmp_path: Path
+) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"body", headers={"to": "everyone"})
+    line = run("export", spool)[1]
+    copies = b"".join(line.replace(b"everyone", name) for name in (b"a", b"b", b"a"))
+    assert run("import", tmp_path / "target", stdin=copies)[0] == 0
+    assert len(drained(tmp_path / "target")) == 2

@@ -101,6 +101,8 @@ def test_msgspec_rejects_a_value_that_would_arrive_as_text(kind: Any, value: Any
     for declared in (Any, str):
         with pytest.raises(ValueError, match=f"receive a {kind.__name__} value as str"):
             Msgspec(dict[str, list[declared]]).encode({"a": (value,)})
+    with pytest.raises(ValueError, match=f"receive a {kind.__name__} value as str"):
+        Msgspec(dict).encode({"a": 1, value: 2})
     codec = Msgspec(dict[str, list[kind]])
     assert codec.decode(codec.encode({"a": (value,)})) == {"a": [value]}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import logging.handlers
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -107,3 +108,36 @@ def test_a_full_destination_queue_is_an_outage(open_queue: OpenQueue, tmp_path: 
         handler = QueueHandler(destination, timeout=0)
         assert listen(q, handler) == listen(q, handler, records=0) == (2, 0)
         assert (len(destination), handler.dropped) == (1, 0)
+
+
+@pytest.mark.parametrize("method", ["prepare", "handle"])
+def test_a_record_that_the_listener_rebuilds_is_watched(open_queue: OpenQueue, method: str) -> None:
+    def redact(self: QueueListener, record: logging.LogRecord) -> Any:
+        rebuilt = logging.makeLogRecord({"msg": "redacted", "levelno": 40, "created": 1.0})
+        return getattr(QueueListener, method)(self, rebuilt)
+
+    q = open_queue()
+    QueueHandler(q).handle(logging.makeLogRecord({"name": "a", "msg": "text", "levelno": 40}))
+    with type("Redacting", (QueueListener,), {method: redact})(q, logging.StreamHandler(Stream())):
+        pass
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+def test_a_quoted_record_is_flushed_before_the_ack(
+    open_queue: OpenQueue, logger: logging.Logger
+) -> None:
+    buffering = logging.handlers.MemoryHandler(100, target=logging.StreamHandler(Stream()))
+    logger.addHandler(buffering)
+    handler = Calls(lambda record: logger.warning("got %s", record.getMessage()))
+    assert listen(open_queue(), handler) == (3, 0)
+    buffering.buffer.clear()
+
+
+def test_a_disconnected_socket_handler_is_detected_in_a_subclass(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    class Tagging(logging.handlers.SocketHandler):
+        def emit(self, record: logging.LogRecord) -> None:
+            super().emit(record)
+
+    assert listen(open_queue(), Tagging(str(tmp_path / "absent"), None)) == (3, 0)

@@ -457,7 +457,7 @@ def test_a_record_that_a_disconnected_target_filters_out_is_acked(open_queue: Op
     assert (len(q), len(q.dead)) == (0, 0)
 
 
-@pytest.mark.parametrize(("status", "left"), [(204, 0), (401, 1), (503, 1)])
+@pytest.mark.parametrize(("status", "left"), [(204, 0), (401, 1), (308, 1), (503, 1)])
 def test_an_http_error_status_is_an_outage(open_queue: OpenQueue, status: int, left: int) -> None:
     class Server(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:

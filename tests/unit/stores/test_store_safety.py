@@ -231,3 +231,14 @@ def test_files_created_by_root_belong_to_the_owner_of_the_store(tmp_path: Path) 
     with closing(stores.SqliteStore(tmp_path / "jobs.db")) as store, StoreQueue(store) as q:
         q.put(b"job")
     assert {file.stat().st_uid for file in tmp_path.iterdir()} == {65534}
+
+
+@pytest.mark.parametrize(("name", "files"), [("Lmdb", "data.mdb"), ("Rocksdb", "*.log")])
+def test_commits_to_a_deleted_file_are_refused(tmp_path: Path, name: str, files: str) -> None:
+    with closing(getattr(stores, f"{name}Store")(tmp_path / "store")) as store:
+        for _ in range(3):  # RocksDB replaces its log after 4 MiB.
+            store.commit([(b"key", bytes(3 << 20))], False)
+        for file in (tmp_path / "store").glob(files):
+            file.unlink(missing_ok=True)
+        with pytest.raises(QueueRemoved, match="deleted"):
+            store.commit([(b"key", b"")], True)
