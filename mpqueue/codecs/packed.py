@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
+import dataclasses
 import itertools
 import math
-from collections.abc import Callable
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
@@ -16,7 +16,7 @@ from mpqueue.codecs.schema import fingerprint
 
 T = TypeVar("T")
 
-_BINARY = (bytes, bytearray, memoryview)
+_SCALARS = (type(None), bool, int, float, str, bytes)
 
 
 class Msgpack(Base):
@@ -101,9 +101,7 @@ class Msgspec(Base, Generic[T]):
         self.name = format + label
         self._arguments = type, format, schema
         self._is_json = format == "json"
-        self._to_builtins = partial(
-            msgspec.to_builtins, builtin_types=(*_stored_as_text(), msgspec.Raw)
-        )
+        self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
         self._encode: Callable[[T], bytes] = part.Encoder().encode
         self.decode: Callable[[bytes], T] = part.Decoder(type).decode
         self._decode_untyped: Callable[[bytes], object] = part.Decoder().decode
@@ -116,9 +114,9 @@ class Msgspec(Base, Generic[T]):
 
         Raises:
             TypeError: The value contains a type that msgspec does not support.
-            ValueError: The value does not match the codec's type, or a part of it would be dropped,
-                rounded or converted to text. With JSON, this also applies to NaN, infinity and
-                colliding dict keys such as 1 and "1".
+            ValueError: The value does not match the codec's type, or a part of it would be dropped
+                or changed. With JSON, this also applies to NaN, infinity and colliding dict keys
+                such as 1 and "1".
         """
         body = self._encode(value)
         # Reject NaN and infinity, which msgspec silently writes as null in JSON.
@@ -131,8 +129,7 @@ class Msgspec(Base, Generic[T]):
             # When decoding, msgspec silently drops undeclared fields and rounds integers to floats.
             if (kept := self._encode(received)) != body:
                 _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
-            with contextlib.suppress(TypeError):  # to_builtins() lacks a few MessagePack types.
-                _check_types(self._to_builtins(value), self._to_builtins(received))
+            _check_same(value, received)
         return body
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -182,36 +179,54 @@ def _check_fields(sent: object, received: object) -> None:
         )
 
 
-@cache
-def _stored_as_text() -> tuple[type, ...]:
-    """Return the types that msgspec may store as text, and restores only in a typed field."""
-    # These imports take several milliseconds, and only users of msgspec need them.
-    from datetime import date, datetime, time, timedelta
-    from decimal import Decimal
-    from uuid import UUID
+def _check_same(sent: Any, received: Any) -> None:
+    """Raise ValueError if decoding has changed a part of `sent`, at any depth.
 
-    return (*_BINARY, Decimal, UUID, date, datetime, time, timedelta)
-
-
-def _check_types(sent: object, received: object) -> None:
-    """Raise ValueError if a part of `sent` was converted to text, or from text to bytes."""
-    if isinstance(sent, dict) and isinstance(received, dict):
-        # Fields are matched by name. The entries of a dict whose keys were converted keep their
-        # order.
-        for (name, field), other in zip(sent.items(), itertools.cycle(received)):
-            kept = name if name in received else other
-            _check_types((name, field), (kept, received[kept]))
-    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+    Plain values may take the declared type, as when a dict becomes a struct or a list a set.
+    """
+    if (names := _field_names(sent)) is not None:
+        if type(received) is not type(sent):
+            raise _changed(sent, received)
+        for name in names:
+            _check_same(getattr(sent, name, None), getattr(received, name, None))
+    elif isinstance(sent, dict) and isinstance(received, dict):
+        # Match entries by key, or by position if the key was converted. JSON has no numeric keys.
+        for (key, field), other in zip(sent.items(), itertools.cycle(received)):
+            kept = key if key in received else other
+            if not isinstance(key, int | float) and not isinstance(kept, int | float):
+                _check_same(key, kept)
+            _check_same(field, received[kept])
+    elif isinstance(sent, dict):
+        for name in sent.keys() & (_field_names(received) or ()):
+            _check_same(sent[name], getattr(received, name))
+    elif isinstance(sent, list | tuple | set | frozenset) and isinstance(received, list | tuple):
         for pair in zip(sent, received, strict=False):
-            _check_types(*pair)
-    elif (isinstance(sent, _stored_as_text()) and isinstance(received, str)) or (
-        isinstance(sent, str) and isinstance(received, _BINARY)
-    ):
-        raise ValueError(
-            f"the consumer would receive a {type(sent).__name__} value as "
-            f"{type(received).__name__}; declare the field as {type(sent).__name__}, or convert "
-            "the value before the put"
+            _check_same(*pair)
+    elif type(received) in _SCALARS and received != sent and repr(received) != repr(sent):
+        raise _changed(sent, received)  # repr() handles NaN != NaN.
+
+
+def _field_names(value: Any) -> Sequence[str] | None:
+    """Return the field names of a struct, dataclass, attrs class or named tuple, else None."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind)]
+    if hasattr(kind, "__attrs_attrs__"):
+        return [field.name for field in kind.__attrs_attrs__]
+    return getattr(kind, "_fields" if isinstance(value, tuple) else "__struct_fields__", None)
+
+
+def _changed(sent: object, received: object) -> ValueError:
+    # Do not quote the values, because they may be secret.
+    if type(sent) is type(received):
+        return ValueError(
+            f"the consumer would receive a different {type(sent).__name__} value; avoid private "
+            "fields, and make __post_init__ idempotent, because decoding runs it again"
         )
+    return ValueError(
+        f"the consumer would receive a {type(sent).__name__} value as {type(received).__name__}; "
+        f"declare a public field of type {type(sent).__name__}, or convert the value before the put"
+    )
 
 
 def _check_finite(value: object) -> None:

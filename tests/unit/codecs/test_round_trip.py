@@ -1,6 +1,7 @@
 """A codec rejects values that it could not return to the consumer."""
 
 import math
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any
@@ -110,3 +111,22 @@ def test_msgspec_rejects_a_value_that_would_arrive_as_text(kind: Any, value: Any
 def test_msgspec_rejects_text_that_would_be_decoded_as_base64() -> None:
     with pytest.raises(ValueError, match="receive a str value as bytes"):
         Msgspec(bytes).encode("test")
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+class OtherPoint(Point):
+    pass
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_rejects_a_value_that_decoding_would_change(form: Any) -> None:
+    for kind, value in ((Price, Price(5)), (Point, OtherPoint()), (Any, Point())):
+        with pytest.raises(ValueError, match="the consumer would receive a"):
+            Msgspec(list[kind], form).encode([value])
