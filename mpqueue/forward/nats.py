@@ -16,7 +16,7 @@ such removals from data loss:
 
 - The first and last messages of a batch are sent only after all earlier ones are confirmed. They
   carry the `Mpq-Whole` header, which states that every earlier message was stored.
-- The forwarder saves a receipt, which combines the stream sequence number of the last confirmed
+- The forwarder saves a receipt, which combines the highest stream sequence number of any confirmed
   message with a hash of the stream's creation time. If the stream has not reached that number, has
   a different message there, or has a different creation time, it was rolled back or recreated.
 
@@ -27,10 +27,12 @@ must choose whether to resend. The hash is cleared once the same server has remo
 
 A power cut can also remove earlier messages and keep later ones, because the server stores them in
 separate files. The receipt therefore has the number of messages that the stream has ever removed.
-If that number changes across a restart, the operator must choose too, unless the chain shows that
-only other subjects or the end of this one are affected. In a cluster, the stream's leader takes the
-place of the server, and only a gap after a surviving message counts. While the messages after a gap
-are resent, the receipt has a flag that makes it the only source of the sink offset.
+If that number changes across a possible restart, the chain is checked at every removed message. A
+client cannot see the restarts in a cluster, so every connection there follows a possible restart.
+A gap among unconfirmed messages is resent, and one among confirmed messages requires a choice. In a
+cluster, missing oldest messages count as removed by readers, because a failover must not stop the
+forwarder. While the messages after a gap are resent, the receipt has a flag that makes it the only
+source of the sink offset.
 
 Restoring a snapshot into a running server does not change the id, and NATS 2.9 also keeps the
 creation time. A stream whose consumers remove messages is therefore accepted only if it receives
@@ -60,9 +62,18 @@ from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
+from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link, find_break
+from mpqueue.forward.nats_errors import (
+    FORBIDDEN,
+    NO_GREETING,
+    NO_LEADER,
+    NO_RESPONDER,
+    count_accepted,
+    sink_error,
+)
 from mpqueue.forward.nats_receipt import REMOVED_MODULUS, Receipt, hash_created, hash_server
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkError, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
 
 T = TypeVar("T")
@@ -73,28 +84,26 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
-_GAP_SEARCH_LIMIT = 8192  # The number of messages searched for a gap. A batch must be smaller.
 _DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
-_HOLES_MAX = 64  # The number of ranges of removed messages that are examined after a restart.
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
-_TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
-_NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 _NO_OFFSET: Offset = (0, 0)
-_FORBIDDEN = "permissions violation"
-_NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
-_NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
+_UNVERIFIED = (
+    "when the server syncs to disk, because clients cannot read sync_interval",
+    "whether this user may publish, because only a publish would show it",
+)
+_UNVERIFIED_IN_CLUSTER = (
+    "whether every replica has sync_interval: always; without it, a power cut on even one replica "
+    "can lose messages that then appear to have been purged or consumed"
+)
 
 
 class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
-    unverified = (
-        "when the server syncs to disk, because clients cannot read sync_interval",
-        "whether this user may publish, because only a publish would show it",
-    )
+    unverified: tuple[str, ...] = _UNVERIFIED
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
@@ -117,6 +126,8 @@ class NatsSubject:
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._server = 0  # A hash of the connected server's id, or of the stream's leader.
         self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
+        self._reordered = 0  # The sequence number of the newest message that filled a gap.
+        self._offered: Offset = _NO_OFFSET
         self._restart_hides_loss = False  # Whether a rollback at a restart can look like a purge.
         self._acked: str | None = None
         # The result of _find_consumers() at the last check. It is empty unless the stream has
@@ -141,7 +152,9 @@ class NatsSubject:
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self.receipt, self._offset_read = source.receipt, False
-        self._acked = source.acked
+        self._acked, self._offered = source.acked, source.offered
+        saved = Receipt.unpack(source.receipt)
+        self._reordered = saved.seq if saved.reordered else 0
         self._server, self._repair_until = 0, _NO_OFFSET
         self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
@@ -159,7 +172,7 @@ class NatsSubject:
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        return self._run(self._publish(batch[: _GAP_SEARCH_LIMIT // 2]), self._options.timeout_s)
+        return self._run(self._publish(batch[: GAP_SEARCH_LIMIT // 2]), self._options.timeout_s)
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -176,9 +189,9 @@ class NatsSubject:
         try:
             return future.result(timeout_s)
         except CancelledError:
-            raise _sink_error(OSError("the connection was closed"), self._failures) from None
+            raise sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
-            raise _sink_error(error, self._failures) from error
+            raise sink_error(error, self._failures) from error
         finally:
             future.cancel()
 
@@ -189,7 +202,7 @@ class NatsSubject:
 
         async def on_error(error: Exception) -> None:
             self._failures.append(error)
-            if _FORBIDDEN in str(error).lower():
+            if FORBIDDEN in str(error).lower():
                 await stop_waiting()
 
         async def stop_waiting() -> None:
@@ -208,8 +221,14 @@ class NatsSubject:
                 closed_cb=stop_waiting,
                 name=self._subject,
             )
+        except TimeoutError:
+            raise SinkUnavailable(NO_GREETING) from None
         except errors.NoServersError:
-            failures = list(map(_sink_error, self._failures))
+            silent = SinkUnavailable(NO_GREETING)
+            failures = [
+                silent if isinstance(each, TimeoutError) else sink_error(each)
+                for each in self._failures
+            ]
             raise combine(failures, "no NATS server can be reached") from None
         # allow_reconnect made the client try every server. From now on the client must not
         # reconnect, because it would continue a batch after losing some of its messages.
@@ -236,13 +255,13 @@ class NatsSubject:
         """
         found, self._created, leader = await self._stream_info()
         config, self._state = found.config, found.state
-        has_peers = len(self._client._server_info.get("connect_urls", ())) > 1
-        self._clustered = has_peers or config.num_replicas > 1
+        self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
+        self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
         server = hash_server(leader if self._clustered else self._client._server_info["server_id"])
         if self._server not in (0, server):  # Only a new connection checks for gaps.
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
         self._server = server
-        if has_peers and config.num_replicas == 1 and not self._warned:
+        if self._clustered and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
                 f"{self.name}: the stream {self._stream} is stored on only one server of the "
@@ -281,7 +300,7 @@ class NatsSubject:
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
         # In a cluster, the connected server may not be the one that stores the stream.
-        if config.num_replicas == 1 and has_peers and not self._options.allow_weak:
+        if config.num_replicas == 1 and self._clustered and not self._options.allow_weak:
             raise SinkRefused(
                 f"the stream {self._stream} has one replica in a cluster, so messages lost in a "
                 "restart of its server could appear to be purged; run nats "
@@ -295,6 +314,15 @@ class NatsSubject:
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    def _is_remote(self, cluster: Any) -> bool:
+        """Return whether a connection can reach the stream through a server that does not store it.
+
+        A single server reports itself as the leader. A single leaf node also uses its own name as
+        the name of its cluster.
+        """
+        own = self._client._server_info.get("server_name")
+        return bool(cluster and {cluster.name, cluster.leader} - {None, "", own})
 
     async def _check_nothing_discarded(self) -> None:
         """Raise if the stream may have discarded the messages sent since the previous check.
@@ -343,7 +371,7 @@ class NatsSubject:
         found: Any = api.StreamInfo.from_response(response)
         # Without a leader, a replica responds with its own state, which may be out of date.
         if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
-            raise SinkUnavailable(_NO_LEADER)
+            raise SinkUnavailable(NO_LEADER)
         return found, created, leader
 
     async def _find_consumers(self) -> set[tuple[str, str]]:
@@ -367,7 +395,14 @@ class NatsSubject:
     def _receipt_for(self, seq: int, offset: Offset) -> int:
         removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
         repairing = offset < self._repair_until
-        return Receipt(seq, self._created, self._server, repairing, removed).pack()
+        reordered = 0 < seq == self._reordered
+        return Receipt(seq, reordered, self._created, self._server, repairing, removed).pack()
+
+    def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
+        """Return the receipt of a message, given the sequence numbers of lower offsets."""
+        if (highest := max(earlier, default=0)) > seq:
+            self._reordered = seq = highest
+        return self._receipt_for(seq, offset)
 
     async def _disconnect(self) -> None:
         client, self._client = self._client, None
@@ -407,19 +442,15 @@ class NatsSubject:
         restarted = saved.server not in (0, self._server)
         if intact and last is None and restarted and self._restart_hides_loss:
             intact = not self._must_resend()
-        links, receipts, contiguous = await self._chain(last)
+        links, numbers, contiguous = await self._chain(last)
         if intact:
             contiguous = max(contiguous, end)
-            # Once the subject is empty, a later rollback has no unread message to remove.
-            kept = Receipt(saved.seq, saved.created).pack()
-            watched = last is not None and saved.seq
-            receipts.setdefault(end, self._receipt_for(saved.seq, end) if watched else kept)
         # The oldest message that _chain() found names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
         if end in links.values():
             contiguous = max(contiguous, end)
-        elif links and (min(links) < end or len(links) >= _GAP_SEARCH_LIMIT):
+        elif links and (min(links) < end or len(links) >= GAP_SEARCH_LIMIT):
             contiguous = max(contiguous, min(links))
         while contiguous in links:
             contiguous = links[contiguous]
@@ -428,7 +459,15 @@ class NatsSubject:
                 f"{self.name}: the stream lacks a message that precedes its message {last.seq}; "
                 "the missing items will be sent again and arrive out of order"
             )
-        return (None, 0) if contiguous == _NO_OFFSET else (contiguous, receipts[contiguous])
+        if contiguous == _NO_OFFSET:
+            return None, 0
+        if intact and contiguous == end and end not in numbers:
+            if last is None or not saved.seq:
+                # Once the subject is empty, a later rollback has no unread message to remove.
+                return end, Receipt(saved.seq, saved.reordered, saved.created).pack()
+            return end, self._receipt_for(saved.seq, end)
+        earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
+        return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
     async def _limits_of_chain(self, last: Any, saved: Receipt) -> list[tuple[Offset, int]]:
         """Return the offset and sequence number of each message after which a gap may follow.
@@ -439,65 +478,73 @@ class NatsSubject:
         limits, end = [], self._confirmed or _NO_OFFSET
         if saved.repairing:
             message = saved.seq and await self._message(seq=saved.seq)
-            if message and message.subject == self._subject:
-                limits.append((self._offset(message), message.seq))
-            elif await self._confirmed_is_intact():
+            if await self._confirmed_is_intact():
                 limits.append((end, saved.seq))
+            elif message and message.subject == self._subject:
+                limits.append((self._offset(message), message.seq))
             else:
                 limits.append((_NO_OFFSET, 0))
-        # Without a server hash, only the unconfirmed messages can have been lost unread.
-        unchecked = saved.server != self._server and (saved.server or self._offset(last) > end)
-        if unchecked and (gap := await self._find_gap(last, saved)):
+        restarted = saved.server != self._server or (self._clustered and not self._offset_read)
+        if restarted and not limits and end < self._offset(last) <= self._offered:
+            # These items are still queued, so any missing one is resent, even if it was read.
+            start = (end, saved.seq) if self._confirmed else (_NO_OFFSET, 0)
+            if gap := await find_break(self._next_link, start):
+                limits.append(gap)
+        # The newest messages are gone, but the confirmed one remains, so they had filled a gap.
+        undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
+        suspect = (restarted and saved.server) or (undone and not self._readers_remove)
+        if suspect and (gap := await self._find_gap(last, saved, undone)):
             # No choice is needed if the items after the gap are about to be sent anyway.
             pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
-            if pending or (saved.server and self._must_resend()):
+            if pending or self._must_resend():
                 limits.append(gap)
         return limits
 
-    async def _find_gap(self, last: Any, saved: Receipt) -> tuple[Offset, int] | None:
-        """Return the last message before the first one that a restart may have lost, if any."""
-        state, strict = self._state, self._restart_hides_loss and bool(saved.server)
+    async def _find_gap(self, last: Any, saved: Receipt, undone: bool) -> tuple[Offset, int] | None:
+        """Return the last message before the first one that a restart may have lost, if any.
+
+        If `undone` is set, gaps that existed at the previous check count too.
+        """
+        state, strict = self._state, self._restart_hides_loss
         vanished = (state.last_seq - state.messages - saved.removed) % REMOVED_MODULUS
-        if not vanished or (self._readers_remove and not strict):
+        if not (vanished or undone) or (self._readers_remove and not strict):
             return None
-        if strict and vanished != state.num_deleted:  # The oldest messages may be among them.
-            first = await self._message(seq=1, subject=self._subject, next=True)
-            if first is None or self._after(first) != _NO_OFFSET:
+        oldest_count = undone or (strict and vanished != state.num_deleted)
+        holes = None if undone else await self._holes()
+        while True:
+            first = await self._next_link(1)
+            if oldest_count and (first is None or first.after != _NO_OFFSET):
                 return _NO_OFFSET, 0
-        if (state.num_deleted or 0) > _DELETED_MAX:
-            return (_NO_OFFSET, 0) if strict else None
+            gap = first and await find_break(self._next_link, (first.offset, first.seq), holes)
+            # If the message before the gap is gone too, a reader has trimmed the subject meanwhile.
+            if not gap or await self._message(seq=gap[1]):
+                break
+        # With limits retention, _follow_chain() recognizes the loss of the newest messages.
+        behind = self._offset(last) < (self._confirmed or _NO_OFFSET)
+        if not gap and self._readers_remove and behind:
+            return self._offset(last), last.seq
+        return gap
+
+    async def _holes(self) -> list[int] | None:
+        """Return the start of each range of removed messages, or None if they cannot be listed."""
+        if (self._state.num_deleted or 0) > _DELETED_MAX:
+            return None
         state = (await self._stream_info(deleted_details=True))[0].state
         # NATS 2.9 lists lost messages separately, and only until its next restart.
         listed = (*(state.deleted or ()), *((state.lost and state.lost.msgs) or ()))
         deleted = {seq for seq in listed if state.first_seq <= seq <= state.last_seq}
         if len(deleted) < state.last_seq - state.first_seq + 1 - state.messages:
-            return _NO_OFFSET, 0
-        holes = sorted(seq for seq in deleted if seq - 1 not in deleted and seq < last.seq)
-        if strict and len(holes) > _HOLES_MAX:
-            before = await self._last_before(holes[0])
-            return (self._offset(before), before.seq) if before else (_NO_OFFSET, 0)
-        for hole in holes[-_HOLES_MAX:]:
-            before = await self._last_before(hole)
-            after = await self._message(seq=hole, subject=self._subject, next=True)
-            offset, seq = (self._offset(before), before.seq) if before else (_NO_OFFSET, 0)
-            if (before or strict) and (after is None or self._after(after) != offset):
-                return offset, seq
-        # With limits retention, _find_last() recognizes the loss of the newest messages.
-        if self._readers_remove and self._offset(last) < (self._confirmed or _NO_OFFSET):
-            return self._offset(last), last.seq
-        return None
+            return None
+        return sorted(seq for seq in deleted if seq - 1 not in deleted)
 
-    async def _last_before(self, seq: int) -> Any:
-        """Return the subject's last message before a sequence number, or None, by bisection."""
-        found, low, high = None, 1, seq
-        while low < high:
-            middle = (low + high) // 2
-            message = await self._message(seq=middle, subject=self._subject, next=True)
-            if message is not None and message.seq < seq:
-                found, low = message, message.seq + 1
-            else:
-                high = middle
-        return found
+    async def _next_link(self, seq: int) -> Link | None:
+        """Return the subject's first message at or after a sequence number."""
+        message = await self._message(seq=seq, subject=self._subject, next=True)
+        return (
+            None
+            if message is None
+            else Link(self._after(message), self._offset(message), message.seq)
+        )
 
     def _must_resend(self) -> bool:
         """Return whether messages that disappeared around a restart count as lost.
@@ -505,7 +552,7 @@ class NatsSubject:
         Raise SinkRefused if the operator must decide.
         """
         if self._acked is None:
-            event = "has a new leader" if self._clustered else "was restarted with its server"
+            event = "may have a new leader" if self._clustered else "was restarted or rolled back"
             raise SinkRefused(
                 f"the stream {self._stream} {event}, and messages on {self._subject} may have "
                 "disappeared since the last check, so they were either removed by a reader or "
@@ -519,30 +566,30 @@ class NatsSubject:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
 
         Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
-        header, or when about `_GAP_SEARCH_LIMIT` messages have been read.
+        header, or when about `GAP_SEARCH_LIMIT` messages have been read.
 
         Return three values: a map from each offset to the offset of its successor, a map from each
-        offset to its receipt, and the highest offset that has the `Mpq-Whole` header, or (0, 0).
+        offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
         """
         links: dict[Offset, Offset] = {}
-        receipts: dict[Offset, int] = {}
+        numbers: dict[Offset, int] = {}
         contiguous = _NO_OFFSET
         seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
-        while seq < until and contiguous == _NO_OFFSET and self._confirmed not in receipts:
+        while seq < until and contiguous == _NO_OFFSET and self._confirmed not in numbers:
             at = seq
             while at < until and (
                 message := await self._message(seq=at, subject=self._subject, next=True)
             ):
                 offset = self._offset(message)
                 links[self._after(message)] = offset
-                receipts[offset] = self._receipt_for(message.seq, offset)
+                numbers[offset] = max(message.seq, numbers.get(offset, 0))
                 if CONTIGUOUS in message.headers:
                     contiguous = max(contiguous, offset)
                 at = message.seq + 1
-            if len(links) >= _GAP_SEARCH_LIMIT:
+            if len(links) >= GAP_SEARCH_LIMIT:
                 break
             seq, until, back = max(1, last.seq - back), seq, back * 4
-        return links, receipts, contiguous
+        return links, numbers, contiguous
 
     async def _confirmed_is_intact(self, last: Any = None) -> bool:
         """Return whether the confirmed message still exists or was removed by normal retention.
@@ -552,9 +599,10 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        seq, created, *_ = Receipt.unpack(self.receipt)
+        seq, reordered, created, *_ = Receipt.unpack(self.receipt)
         if seq and (message := await self._message(seq=seq)):
-            return message.subject == self._subject and self._offset(message) >= self._confirmed
+            own = message.subject == self._subject
+            return bool(own and (reordered or self._offset(message) >= self._confirmed))
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
         # older message remains, the confirmed one was lost. The stream's sequence counter cannot
         # show this, because a crashed server may keep the counter but lose messages.
@@ -628,10 +676,12 @@ class NatsSubject:
                 if acks[number].get("duplicate") and await self._is_gone(acks[number].get("seq"))
             ]
             salt += 1  # Send these records again under another id.
-        accepted = _count_accepted([acks[number] for number in range(len(batch))])
+        accepted = count_accepted([acks[number] for number in range(len(batch))])
         await self._check_nothing_discarded()
         self._last = self._confirmed = batch[accepted - 1].offset
-        self.receipt = self._receipt_for(acks[accepted - 1]["seq"], self._last)
+        *earlier, seq = (acks[number]["seq"] for number in range(accepted))
+        earlier.append(Receipt.unpack(self.receipt).seq)
+        self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
 
     async def _is_gone(self, seq: int | None) -> bool:
@@ -708,57 +758,11 @@ class NatsSubject:
         if batch_id != self._batch_id:
             return
         if message.headers and message.headers.get("Status") == "503":
-            self._acks[number] = {"error": {"description": _NO_RESPONDER}}
+            self._acks[number] = {"error": {"description": NO_RESPONDER}}
         else:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._answered.set()
-
-
-def _count_accepted(responses: Sequence[Any]) -> int:
-    """Return the number of leading messages that the server has acknowledged.
-
-    Counting stops at a message that is too large, and RecordRefused is raised if that is the first
-    message. If counting reaches any other failed message, SinkUnavailable is raised.
-    """
-    for number, response in enumerate(responses):
-        error = response.get("error", {})
-        if not error and response.get("seq"):  # Only stored messages get a sequence number.
-            continue
-        text = error.get("description", "a message was not stored")
-        if error.get("err_code") not in _TOO_LARGE:
-            raise SinkUnavailable(text)
-        if number:
-            return number
-        raise RecordRefused(text)
-    return len(responses)
-
-
-def _sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:
-    """Translate an exception of the client into a sink error that names the cause.
-
-    The server does not respond to a forbidden request. It reports the violation separately.
-    """
-    for each in (error, *reported):
-        text = " ".join(str(each).split())
-        if "authorization" in text.lower() or isinstance(each, errors.InvalidUserCredentialsError):
-            return SinkRefused(f"{text}; check the user and password, or the token, in the URL")
-        if _FORBIDDEN in text.lower():
-            return SinkRefused(
-                f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "
-                "_INBOX.>"
-            )
-    if isinstance(error, TimeoutError):
-        return SinkUnavailable("the server did not respond within --timeout")
-    if isinstance(error, js_errors.ServiceUnavailableError):
-        if error.err_code is None or error.err_code in _NO_JETSTREAM:
-            return SinkUnavailable(
-                "JetStream is not running; enable it for the server (nats-server -js) and for the "
-                "user's account"
-            )
-        if error.err_code == 10008:
-            return SinkUnavailable(_NO_LEADER)
-    return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)
 
 
 def _discarding_limit(config: api.StreamConfig) -> str | None:

@@ -10,14 +10,16 @@ REMOVED_MODULUS = (1 << 23) - 15
 """A prime, because the number of messages in a lost file is often a power of two."""
 
 _CREATED_BITS, _SERVER_BITS = 32, 24
-_WIDTHS = (48, _CREATED_BITS, _SERVER_BITS, 1, REMOVED_MODULUS.bit_length())
+_WIDTHS = (47, 1, _CREATED_BITS, _SERVER_BITS, 1, REMOVED_MODULUS.bit_length())
 
 
 class Receipt(NamedTuple):
     """The fields of a receipt, starting at its lowest bit. A hash of 0 is not checked."""
 
     seq: int
-    """The stream sequence number of the confirmed message."""
+    """The highest stream sequence number on which the confirmation depends."""
+    reordered: int
+    """Whether the message at `seq` filled a gap, and so is not the confirmed message itself."""
     created: int
     """A hash of the stream's creation time."""
     server: int = 0

@@ -149,7 +149,7 @@ class Reconciler:
 
         def offset_under(base: Base) -> Position:
             epoch, seq = offset_of(base.position)
-            inherited = state._replace(epoch=epoch, seq=seq, receipt=base.receipt)
+            inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             position = position_of(self._open(base.uuid, inherited))
             if position >= base.position:
                 verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
@@ -324,7 +324,7 @@ class Reconciler:
         host = socket.gethostname()
         source = Source(
             uuid, state.name, host, state.offset, queue._files_uuid, state.receipt, renamed
-        )._replace(acked=self._acked)
+        )._replace(acked=self._acked, offered=(state.offered_epoch, state.offered_seq))
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         descriptors.reserve_standard_streams()
@@ -495,7 +495,7 @@ class Reconciler:
 
 
 def _unconfirmed(state: State) -> State:
-    return state._replace(epoch=0, seq=0, receipt=0)
+    return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
 
 
 def _without_skips(bases: Bases) -> Bases:

@@ -60,6 +60,8 @@ class Source(NamedTuple):
     acked: str | None = None
     """The operator's choice if the sink cannot tell whether it has lost the confirmed record:
     "resend" to treat it as lost, "skip" to treat it as delivered, or None to refuse."""
+    offered: Offset = (0, 0)
+    """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
 
 
 class Records:

@@ -312,13 +312,15 @@ class NatsNode(Nats):
     """A member of a NATS cluster."""
 
     credentials = f"me:{PASSWORD}"
+    options = ""
+    """Additional settings for the `cluster` block."""
 
     def __init__(self, port: int, route: int, routes: list[int]) -> None:
         self.port, self.name = port, f"node-{port}"
         peers = ", ".join(f"nats://127.0.0.1:{each}" for each in routes)
         self.settings = (
             f"server_name: {self.name}\nauthorization {{user: me, password: '{PASSWORD}'}}\n"
-            f"cluster {{name: main, listen: 127.0.0.1:{route}, routes: [{peers}]}}\n"
+            f"cluster {{name: main, listen: 127.0.0.1:{route}, routes: [{peers}]{self.options}}}\n"
         )
         version = subprocess.check_output(["nats-server", "--version"], text=True)
         if tuple(map(int, version.rpartition("v")[2].split(".")[:2])) >= (2, 10):

@@ -20,6 +20,7 @@ import mpqueue
 from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkError, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
 
@@ -506,3 +507,109 @@ def test_a_gap_in_an_unconfirmed_batch_is_resent_without_a_choice(
     restart_without(nats, 3)
     assert "3 sent, 2 skipped" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.mark.parametrize("gone", [1, 3])
+def test_a_rollback_that_undoes_a_resend_requires_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, gone: int
+) -> None:
+    open_queue().put_many(FIVE)
+    forward_once(nats.url, "--create")
+    restart_without(nats, gone)
+    nats.snapshot()
+    forward_once(nats.url, "--acked", "resend")
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    nats.roll_back()
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert " 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.mark.parametrize("drained", [False, True], ids=["first batch", "after draining"])
+def test_the_missing_start_of_an_unconfirmed_batch_is_resent(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, drained: bool
+) -> None:
+    q = open_queue()
+    create_stream(nats, retention="workqueue", subjects=[f"mpq.spool.{q.uuid}"])
+    if drained:
+        q.put(b"0")
+        forward_once(nats.url)
+        nats.call(lambda js: js.purge_stream("mpq"))
+    q.put_many(FIVE)
+    with mock.patch.object(Reconciler, "confirm", side_effect=SinkUnavailable("stopped")):
+        forward_once(nats.url, "--retry-timeout", "0s", code=74)
+    restart_without(nats, 1 + drained)
+    assert "5 sent, 0 skipped" in forward_once(nats.url)
+    assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.fixture
+def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the server describe its streams as replicated, with a leader that never changes."""
+    from mpqueue.forward.nats import NatsSubject
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        response["cluster"] = {"name": "main", "leader": "another"}
+        response["config"]["num_replicas"] = 3
+        return response
+
+    original = NatsSubject._request
+    monkeypatch.setattr(NatsSubject, "_request", request)
+
+
+def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:
+    """Forward items to the odd sequence numbers, and remove the messages between them."""
+
+    async def publish(client: Any, subject: str, *arguments: Any, **options: Any) -> None:
+        await original(client, subject, *arguments, **options)
+        if subject.startswith("mpq."):
+            await original(client, "mpq.other", b"")
+
+    from nats.aio.client import Client
+
+    original = Client.publish
+    q.put_many([b"%d" % number for number in range(items)])
+    with mock.patch.object(Client, "publish", publish):
+        Forwarder(q, open_sink(nats.url, create=True)).run(once=True)
+    nats.call(lambda js: js.purge_stream("mpq", subject="mpq.other"))
+
+
+@pytest.mark.usefixtures("clustered")
+def test_an_old_gap_in_a_cluster_is_found_although_the_leader_is_the_same(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    interleave(nats, open_queue(), 70)
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    nats.call(lambda js: js.delete_msg("mpq", 3))
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert "69 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+    nats.call(lambda js: js.publish("mpq.other", b""))
+    nats.call(lambda js: js.purge_stream("mpq", subject="mpq.other"))
+    assert "0 resent, 0 lost" in forward_once(nats.url)  # A filled gap is not reported again.
+
+
+@pytest.mark.usefixtures("clustered")
+def test_a_purge_during_the_search_for_gaps_is_not_a_gap(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    from mpqueue.forward.nats import NatsSubject
+
+    async def next_link(sink: Any, seq: int) -> Any:
+        found = await original(sink, seq)
+        await sink._js.purge_stream("mpq", seq=7)
+        return found
+
+    original = NatsSubject._next_link
+    interleave(nats, open_queue(), 5)
+    with mock.patch.object(NatsSubject, "_next_link", next_link):
+        assert "0 resent, 0 lost" in forward_once(nats.url)
+    assert nats.call(lambda js: js.stream_info("mpq")).state.messages == 2
+
+
+@pytest.mark.usefixtures("clustered")
+def test_check_states_the_assumption_about_replicas(
+    nats: Nats, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["forward", str(open_queue().path), nats.url, "--check", "--create"]) == 0
+    assert "whether every replica has sync_interval: always" in "".join(capfd.readouterr())

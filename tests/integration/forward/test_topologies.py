@@ -6,6 +6,7 @@ Every refusal must leave the item in the queue, and no message may contain a pas
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -181,6 +182,15 @@ def test_nats_server_without_jetstream_is_explained(refused: Refused) -> None:
         assert "check the URL's port" in refused(server.url.replace("nats:", "redis:"), 7)
 
 
+def test_a_nats_url_with_the_port_of_a_silent_service_is_explained(
+    q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    pytest.importorskip("nats")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"nats://127.0.0.1:{silent.getsockname()[1]}"
+        assert "is a NATS client port" in forward_once(url, "--timeout", "50ms", code=74)
+
+
 def test_stream_is_created_on_a_single_nats_leaf_node(
     q: mpqueue.Queue, forward_once: ForwardOnce
 ) -> None:
@@ -250,8 +260,9 @@ def test_redis_stream_is_followed_to_another_shard(
 
 @pytest.mark.exhaustive
 def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
-    q: mpqueue.Queue, forward_once: ForwardOnce
+    q: mpqueue.Queue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("clusters.NatsNode.options", ", no_advertise: true")
     for cluster in run_server("nats", NatsCluster):
         first, second, _ = cluster.nodes
         forward_once(cluster.url, "--create", *RETRY)

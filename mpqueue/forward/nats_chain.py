@@ -1,0 +1,65 @@
+"""Find gaps in the chain of a NATS subject. See `mpqueue.forward.nats` for the chain."""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from mpqueue._model.offset import Offset
+
+GAP_SEARCH_LIMIT = 8192
+"""The number of messages that are searched for a missing one. A batch must be smaller."""
+
+
+class Link(NamedTuple):
+    """The offset of a message's predecessor, its own offset, and its stream sequence number."""
+
+    after: Offset
+    offset: Offset
+    seq: int
+
+
+NextLink = Callable[[int], Awaitable[Link | None]]
+"""A function that returns the subject's first message at or after a sequence number."""
+
+
+async def find_break(
+    next_link: NextLink, tip: tuple[Offset, int], holes: Sequence[int] | None = None
+) -> tuple[Offset, int] | None:
+    """Follow the chain from `tip`, and return the message after which it breaks, if any.
+
+    `tip` and the result are an offset and its sequence number. A gap that later messages have
+    filled is not a break. `holes` lists the start of each range of removed messages, in order. If
+    it is given, the chain is assumed to be intact between those ranges.
+    """
+    seq = tip[1]
+    detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.
+    while len(detached) < GAP_SEARCH_LIMIT:
+        if holes is not None and not detached:
+            if (index := bisect.bisect(holes, seq)) == len(holes):
+                break
+            if before := await _last_between(next_link, seq, holes[index]):
+                tip, seq = max(tip, (before.offset, before.seq)), before.seq
+        if (link := await next_link(seq + 1)) is None:
+            break
+        seq = link.seq
+        heapq.heappush(detached, link)
+        while detached and detached[0].after <= tip[0]:
+            link = heapq.heappop(detached)
+            tip = max(tip, (link.offset, link.seq))
+    return tip if detached else None
+
+
+async def _last_between(next_link: NextLink, after: int, before: int) -> Link | None:
+    """Return the subject's last message between two sequence numbers, by bisection."""
+    found, low, high = None, after + 1, before
+    while low < high:
+        middle = (low + high) // 2
+        link = await next_link(middle)
+        if link is not None and link.seq < before:
+            found, low = link, link.seq + 1
+        else:
+            high = middle
+    return found

@@ -1,0 +1,67 @@
+"""Translate the errors of the NATS client and server into sink errors."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from nats import errors
+from nats.js import errors as js_errors
+
+from mpqueue.forward.sink import RecordRefused, SinkError, SinkRefused, SinkUnavailable
+
+_TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
+_NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
+FORBIDDEN = "permissions violation"
+NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
+NO_GREETING = (
+    "the server did not respond within --timeout; check that it is running and that the URL's port "
+    "is a NATS client port"
+)
+NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
+
+
+def count_accepted(responses: Sequence[Any]) -> int:
+    """Return the number of leading messages that the server has acknowledged.
+
+    Counting stops at a message that is too large, and RecordRefused is raised if that is the first
+    message. If counting reaches any other failed message, SinkUnavailable is raised.
+    """
+    for number, response in enumerate(responses):
+        error = response.get("error", {})
+        if not error and response.get("seq"):  # Only stored messages get a sequence number.
+            continue
+        text = error.get("description", "a message was not stored")
+        if error.get("err_code") not in _TOO_LARGE:
+            raise SinkUnavailable(text)
+        if number:
+            return number
+        raise RecordRefused(text)
+    return len(responses)
+
+
+def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:
+    """Translate an exception of the client into a sink error that names the cause.
+
+    The server does not respond to a forbidden request. It reports the violation separately.
+    """
+    for each in (error, *reported):
+        text = " ".join(str(each).split())
+        if "authorization" in text.lower() or isinstance(each, errors.InvalidUserCredentialsError):
+            return SinkRefused(f"{text}; check the user and password, or the token, in the URL")
+        if FORBIDDEN in text.lower():
+            return SinkRefused(
+                f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "
+                "_INBOX.>"
+            )
+    if isinstance(error, TimeoutError):
+        return SinkUnavailable("the server did not respond within --timeout")
+    if isinstance(error, js_errors.ServiceUnavailableError):
+        if error.err_code is None or error.err_code in _NO_JETSTREAM:
+            return SinkUnavailable(
+                "JetStream is not running; enable it for the server (nats-server -js) and for the "
+                "user's account"
+            )
+        if error.err_code == 10008:
+            return SinkUnavailable(NO_LEADER)
+    return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)
