@@ -147,7 +147,7 @@ def _identity(
     """
     if headers:
         body += json.dumps(headers, sort_keys=True).encode()
-    return b"%b@%b/%d/%d" % (id, location, enqueued_at * 1000, xxh64(body))
+    return b"%b@%b/%d/%d" % (id, location, int(enqueued_at * 1000), xxh64(body))
 
 
 class _Importer:
@@ -221,7 +221,7 @@ class _Importer:
         codecs = (self._codec, None)
         for entry in entries:
             body, headers, key, _, metadata, codec, location, _, identity = entry
-            if key or location or not identity or uuid in identity or codec not in codecs:
+            if key or location or not identity or identity[:32] == uuid or codec not in codecs:
                 yield entry
                 continue
             identity = _identity(
@@ -232,7 +232,9 @@ class _Importer:
             except (Full, LockTimeout, NoSpace, ValueError):
                 yield entry
                 continue
-            self._record(seq, ticket)
+            if ticket != self._ticket:
+                self._need_flush(ticket)
+            self._put += seq != 0
             self.done += 1
             if self.done > window and not self._exceeded:
                 self._warn_of_repeats(entry, identity)
@@ -371,17 +373,14 @@ class _Importer:
                 if not self._waited:
                     self._waited = True
                     output.report(f"waiting: {error}")
-        self._record(seq, ticket)
+        self._need_flush(ticket)
+        self._put += seq != 0
         return seq != 0
 
-    def _record(self, seq: int, ticket: int | None) -> None:
-        """Count a put unless it was a duplicate (`seq` is 0), and remember the flush it needs.
-
-        `ticket` is the number of that flush. The highest one covers all earlier puts.
-        """
+    def _need_flush(self, ticket: int | None) -> None:
+        """Remember the number of the flush that a put needs. The highest covers all puts."""
         if ticket is not None and ticket >= (self._ticket or 0):
             self._ticket = ticket
-        self._put += seq != 0
 
     def _how_to_resume(self, entry: framing.Entry) -> str:
         remedy = f"resume with --skip {self.done}"

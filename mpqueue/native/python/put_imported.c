@@ -25,7 +25,7 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
         return FAIL(PyExc_ValueError,
                     "the imported item has an invalid origin, failure history or due time");
     const size_t max_bytes = in->ext_length + ENTRY_BYTES(32) + ENTRY_BYTES(8) + ENTRY_BYTES(4) +
-                             ENTRY_BYTES(HISTORY_MAX);
+                             ENTRY_BYTES(history_length);
     /* No size check is needed, because EXTENSION_MAX leaves room for these entries. */
     uint8_t *grown = PyMem_Realloc(*ext, max_bytes);
     if (!grown)
