@@ -9,8 +9,11 @@
  * than the page faults that they avoid. */
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
-/* The unit in which a larger body is written if the put will wait for the disk. */
+/* The unit in which a larger body is written if the put will wait for the disk. Test builds use a
+ * smaller unit, so that the crash models also write bodies in pieces. */
+#ifndef MPQ_BODY_PIECE_BYTES
 #define MPQ_BODY_PIECE_BYTES (1u << 20)
+#endif
 
 /* Stores `length` bytes at `offset` in a segment. The caller has claimed that range, has armed a
  * SIGBUS guard and does not hold the header lock. */

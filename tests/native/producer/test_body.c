@@ -21,7 +21,7 @@ static uint64_t early_bytes;
 
 static ssize_t write_body(mpq_io *table, int fd, const void *data, size_t bytes, uint64_t offset)
 {
-    if (bytes < MPQ_LARGE_BODY_BYTES)
+    if ((uintptr_t)data - (uintptr_t)body >= sizeof body) /* not a part of the body */
         return mpq_io_system.pwrite(table, fd, data, bytes, offset);
     large_writes++;
     if (behavior == CHANGE_SOURCE)
