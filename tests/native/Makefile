@@ -43,9 +43,9 @@ check-asan: $(TESTS:%=$(BUILD)/asan/test_%) | $(BUILD)/asan/canary
 check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsan/test_flush_timer \
 		| $(BUILD)/tsan/canary
 	$(call reports,$| race,data race)
-	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $< fresh
+	TSAN_OPTIONS="halt_on_error=1" $< fresh
 	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/reused.supp" $< reused
-	TSAN_OPTIONS="halt_on_error=1 suppressions=$(CURDIR)/fresh.supp" $(BUILD)/tsan/test_notify_fd
+	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_notify_fd
 	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_flush_timer
 
 # Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,

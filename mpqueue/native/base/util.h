@@ -17,6 +17,15 @@
 /* Marks a parameter that a callback must accept but does not need. */
 #define MPQ_UNUSED __attribute__((unused))
 
+/* Marks a function that dirties pages by ORing zero into words that other threads may be using.
+ * That changes no data, so GCC's ThreadSanitizer must not record it. A suppression is not enough,
+ * because it applies only while the sanitizer still remembers the stack of the access. */
+#ifdef __SANITIZE_THREAD__
+#define MPQ_ONLY_TOUCHES __attribute__((no_sanitize_thread, noinline))
+#else
+#define MPQ_ONLY_TOUCHES
+#endif
+
 #define MPQ_MS 1000000ULL
 #define MPQ_MILLION 1000000u
 

@@ -197,7 +197,7 @@ static mpq_status take_snapshot(struct mpq_queue *queue, struct snapshot *snap,
 
 /* ---- writing to disk */
 
-void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
+MPQ_ONLY_TOUCHES void mpq_redirty(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     for (uint64_t at = from; at < to; at += MPQ_PAGE)
         atomic_fetch_or_explicit((_Atomic uint64_t *)(void *)(segment->base + at), 0,
