@@ -280,10 +280,11 @@ def test_signal_interrupts_a_waiting_get(path: str) -> None:
         waiting = forked.Popen(
             [*MPQUEUE, "get", path, "--follow"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
+        assert waiting.stdout is not None
         with mpqueue.Queue(path) as queue:
             queue.put(b"ready")
-        assert waiting.stdout is not None
-        assert waiting.stdout.readline() == b"ready\n"
+            assert waiting.stdout.readline() == b"ready\n"
+            queue.join()  # A signal before the ack would leave the item for the next command.
         waiting.send_signal(number)
         assert waiting.communicate() == (b"", b"")
         assert waiting.returncode == 128 + number
