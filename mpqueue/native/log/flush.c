@@ -18,8 +18,9 @@
  * I2. A flush holds flush_mutex from checking that the queue is not poisoned until it has recorded
  *     any failure. The kernel reports a write error only once per open file description, so a
  *     concurrent flush through the same handle could miss the error and report success.
- * I3. The first flush through a mapping also rewrites the unflushed pages that were modified before
- *     the mapping was created, because a new mapping is not notified of earlier write errors.
+ * I3. A new mapping is not notified of write errors that occurred before it was created. The first
+ *     flush through a mapping therefore marks the older unflushed pages dirty, so that the kernel
+ *     writes them again.
  *
  * Model: tests/models/spin/flush.pml. */
 #include "log/flush.h"
@@ -44,7 +45,8 @@
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
 #define WRITE_AHEAD_BYTES (256u << 10)
-/* The first chunk starts here, so that a queue with only a few small items writes nothing ahead. */
+/* The offset at which write_ahead() begins to flush whole chunks. A queue with only a few small
+ * items never reaches it, and so does not flush unused space. */
 #define WRITE_AHEAD_START (MPQ_SEGMENT_FIRST + 2 * MPQ_PAGE)
 /* If more calls than this are active on a handle, is_contended() returns true. The value allows for
  * two putting threads and one waiting consumer. */
@@ -109,9 +111,9 @@ static bool abandon_dead_claim(struct mpq_queue *queue, struct mpq_segment *segm
 }
 
 /* Scans one segment from *position toward the tail, counts the unpublished frames, and advances
- * *position past the scanned range. At the first claim of a live producer, it stores that claim's
- * position in snap->complete and clears *contiguous. Before that point, it turns the claims of dead
- * producers into gaps. */
+ * *position past the scanned range. *contiguous stays true until the scan finds an unpublished
+ * claim of a live producer. That claim's position is stored in snap->complete, because the durable
+ * watermark must stop there. Any claims of dead producers before it are turned into gaps. */
 static void scan_segment(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t *position,
                          const struct mpq_tail_snapshot *tail, struct snapshot *snap,
                          bool *contiguous, uint64_t *unpublished, uint64_t *unpublished_bytes)
@@ -204,11 +206,13 @@ MPQ_ONLY_TOUCHES void mpq_redirty(struct mpq_segment *segment, uint64_t from, ui
                                  memory_order_relaxed);
 }
 
-/* Returns the offset at which a flush of the bytes [from, to) should end, which is normally `to`.
- * From WRITE_AHEAD_START on, the file is divided into chunks of up to WRITE_AHEAD_BYTES. If a small
- * flush crosses into a new chunk, this function marks the rest of that chunk dirty and returns the
- * chunk's end. The first write to a preallocated block makes the filesystem commit its journal, so
- * writing a whole chunk at once avoids that commit in most flushes. */
+/* Sometimes extends a flush of the bytes [from, to) over the unused space after them, to make later
+ * flushes faster. Returns the offset at which the flush should end, which is normally `to`.
+ *
+ * The first write to each preallocated disk block is slow, because the filesystem must commit its
+ * journal. To pay that cost less often, the file is divided into chunks of up to WRITE_AHEAD_BYTES,
+ * from WRITE_AHEAD_START on. When a small flush crosses into a new chunk, this function marks the
+ * rest of the chunk dirty and returns the chunk's end. */
 static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t to)
 {
     const uint64_t chunk =
@@ -432,8 +436,9 @@ static bool is_contended(struct mpq_queue *queue)
     if (mpq_load(control->flush_last_waiters[0]) != me &&
         mpq_load(control->flush_last_waiters[1]) != me) {
         mpq_store(control->flush_last_waiters[mpq_load(control->flush_started) & 1], me);
-        /* A handle is never in the list before its first flush, so only a later absence shows that
-         * other producers have displaced it. */
+        /* flush_last_waiters lists the last two handles that waited for a flush, and this handle
+         * was not among them. If it has waited before, other producers have displaced it, so at
+         * least three are active. If this is its first flush, its absence shows nothing. */
         if (mpq_load(queue->fork->flushed)) {
             mpq_store(control->flush_contention, CONTENTION_PUTS);
             return true;
@@ -445,10 +450,10 @@ static bool is_contended(struct mpq_queue *queue)
     return contention != 0;
 }
 
-/* Delays a flush briefly, so that it also covers the next items of the producers that the previous
- * flush has just woken. Otherwise each flush would cover only half of the producers. The delay is a
- * sleep rather than a yield, because yielding could stall all producers for the full time slice of
- * an unrelated process. */
+/* Sleeps briefly before a flush, so that more puts can share it. The producers that the previous
+ * flush has just woken need a moment to put their next items. Without the delay they would miss
+ * this flush, and each flush would cover only half of the producers. sched_yield() is not used,
+ * because it could stall all producers for the full time slice of an unrelated process. */
 static void commit_delay(struct mpq_queue *queue)
 {
     const uint64_t recent_ns = mpq_load(queue->control->flush_recent_ns);
@@ -625,10 +630,10 @@ mpq_status mpq_put_flush(struct mpq_queue *queue, uint64_t ticket, const struct 
         struct mpq_tail_snapshot tail = mpq_tail_read(queue->control);
         uint64_t next = MPQ_POSITION_GEN(tail.position) + 1;
         uint64_t now = queue->io->monotonic_ns(queue->io);
-        /* Prepare the next segment once the current one is half full. Do not prepare it after an
-         * item larger than segment_size, because the next item may be just as large. That item
-         * would not fit in the prepared segment, but the unused segment would still count toward
-         * max_segments. */
+        /* Prepare the next segment in advance once the current one is half full. Skip this if the
+         * current segment holds an item larger than segment_size, because the next item may be just
+         * as large. The prepared segment would be too small for that item, but would still count
+         * toward max_segments. */
         const uint64_t bytes = mpq_load(mpq_ring_at(queue, next - 1)->bytes);
         if (MPQ_POSITION_OFF(tail.position) > mpq_min64(bytes, queue->segment_size) / 2 &&
             MPQ_POSITION_OFF(tail.position) <= queue->segment_size &&

@@ -136,9 +136,10 @@ uint64_t mpq_interval_check_ns(struct mpq_queue *queue)
 {
     if (mpq_load(queue->control->durability) != MPQ_DURABILITY_INTERVAL)
         return UINT64_MAX;
-    /* If the interval has already passed, the consumer can wait for another whole interval, because
-     * the next put will flush its own items and thereby start a new interval. The consumer's wait
-     * is limited to about MPQ_WAIT_INTERVAL_NS, because another process can change the options. */
+    /* The consumer normally waits until the current interval ends. If it has already ended, the
+     * consumer waits for a whole interval, because the next put will flush its own items and
+     * thereby start a new one. The wait is limited to about MPQ_WAIT_INTERVAL_NS, so that the
+     * consumer notices if another process changes the options. */
     const uint64_t left_ns = time_left_ns(queue);
     const uint64_t due_ns = left_ns != 0 ? left_ns : mpq_load(queue->control->interval_ns);
     return mpq_min64(due_ns, MPQ_WAIT_INTERVAL_NS) + GRACE_NS;

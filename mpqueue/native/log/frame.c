@@ -261,9 +261,9 @@ uint64_t mpq_frame_due(const struct mpq_segment *segment, uint64_t offset,
 bool mpq_claim_to_gap(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
                       const struct mpq_frame_info *first)
 {
-    /* Check the state again, because the producer may have published the frame after the caller
-     * read it and before the producer died. The first frame of a batch is published last, so if
-     * that frame is READY, the entire batch is published. */
+    /* The caller saw an unpublished frame and then found that its producer was dead. The producer
+     * may have published the frame between those two checks, so read the state again. The first
+     * frame of a batch is published last, so if it is READY, the entire batch is published. */
     if (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset)))) ==
         MPQ_READY)
         return false;

@@ -73,8 +73,9 @@ static MPQ_INLINE bool mpq_frame_read_fast(const struct mpq_queue *queue,
                header->header_hash;
 }
 
-/* Returns the state code, correcting a single-bit error, or 0xFF if the code is invalid. The result
- * for a mark is MPQ_READY, and the result for MPQ_HOLE is 0xFF. */
+/* Returns the code in a frame's state word, such as MPQ_CLAIMED or MPQ_READY, correcting a
+ * single-bit error. A frame with a mark is reported as MPQ_READY. Returns 0xFF for an invalid code,
+ * and also for MPQ_HOLE. */
 unsigned mpq_state_decode(uint64_t state);
 
 /* Reads and verifies the header at `offset`. A sequence number below `min_seq` counts as
@@ -120,9 +121,11 @@ bool mpq_frame_check_candidate(const struct mpq_queue *queue, const struct mpq_s
                                struct mpq_frame_info *info);
 
 /* Finds consecutive padding frames that end exactly at `end`. Returns the offset of the first one
- * and stores its sequence number in *seq, or returns 0 if there are none. Recovery writes such
- * padding over frames whose items it has already accounted for. A caller that skips corrupt data
- * before the padding must therefore count only the items below *seq as lost. */
+ * and stores its sequence number in *seq, or returns 0 if there are none.
+ *
+ * The consumer uses this when it skips corrupt data, to avoid counting a lost item twice. Recovery
+ * writes padding over the items that it has already accounted for. If such padding follows the
+ * corrupt data, only the items below *seq are newly lost. */
 uint64_t mpq_frame_pads_before(const struct mpq_queue *queue, const struct mpq_segment *segment,
                                uint64_t from, uint64_t end, uint64_t min_seq, uint64_t *seq);
 

@@ -3,8 +3,9 @@
  * A mark is one aligned word, so neither a crash nor a power cut can tear it. The frame's
  * checksums do not cover it, so it has its own check bits.
  *
- * I1. A single-bit error never makes a resolved item appear held. It can make a held item appear
- *     resolved only if the item already has an MPQ_MARK_RESOLVED mark that is not committed yet.
+ * I1. A single-bit error in a mark never turns a resolved item into a held one. The reverse can
+ *     happen in only one case: the held item already has an MPQ_MARK_RESOLVED mark, and the
+ *     consumer has not yet committed that mark's number.
  * I2. If the check bits do not match, the attempts and the due time are ignored. A held item is
  *     then delivered early instead of being delayed indefinitely or dead-lettered. */
 #include "log/mark.h"

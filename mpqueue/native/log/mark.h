@@ -16,7 +16,8 @@ struct mpq_mark {
 unsigned mpq_mark_code(uint64_t state);
 struct mpq_mark mpq_mark_decode(uint64_t state);
 
-/* These functions return a state word. `due` is stored only if `confirmed` is true. */
+/* These functions encode a mark and return it as a frame's state word. `due` is stored only if
+ * `confirmed` is true. */
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due);
 uint64_t mpq_mark_resolved(uint64_t number);
 

@@ -203,8 +203,8 @@ static void evict_slot(struct mpq_queue *queue, unsigned slot)
 {
     struct mpq_segment *segment = queue->maps[slot];
     queue->maps[slot] = NULL;
-    /* A mapping with held items stays in use after it leaves the mapping table. Release its pages
-     * now, because limit_resident() sees only the mappings in the table. */
+    /* The consumer keeps using the mapping of a segment with held items after the mapping leaves
+     * queue->maps. limit_resident() cannot find it then, so release its pages now. */
     if (mpq_load(segment->references) > 1)
         mpq_release_pages(queue->io, segment->base, segment->bytes);
     mpq_segment_release(segment);
@@ -356,9 +356,9 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* Once the kernel has written a page to disk, the next store to it faults again, so the page
-     * must be prefaulted again. Assume that the kernel has written the pages of a reused mapping to
-     * disk if the file's previous generation was flushed or was part of a long backlog. */
+    /* A reused mapping remembers which pages were prefaulted. Discard that record if the kernel has
+     * probably written the pages to disk, because the next store to such a page faults again. That
+     * is likely if the file's previous generation was flushed or was part of a long backlog. */
     if (mapping_reused &&
         (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
          generation - segment->generation > BACKLOG_SEGMENTS))
@@ -464,9 +464,9 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Returns true if segment `generation` may receive copies of items. Copies may use two spare
- * segments beyond the producers' limit. Compacting a half-empty segment needs only one spare. The
- * second lets compaction continue after a crash has wasted part of the first. */
+/* Returns true if the consumer may copy items into segment `generation`, as compaction does. Such
+ * copies may use two spare segments beyond the producers' limit. One spare is enough to compact a
+ * half-empty segment. The second is needed if a crash has wasted part of the first. */
 static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
 {
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
@@ -564,7 +564,8 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     uint8_t *base = io->map(io, fd, MPQ_SEGMENT_FIRST, true);
     if (base == NULL)
         return -1;
-    /* Readahead would cache zeros, and data_end() would then mistake a new file for a used one. */
+    /* Disable readahead. It would fill the page cache with the file's unwritten pages, and
+     * data_end() would then report them as data, so that a new file would look like a used one. */
     (void)io->advise(io, base, MPQ_SEGMENT_FIRST, MADV_RANDOM);
     const uint64_t hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0);
     uint8_t *const copies[2] = {base + MPQ_SEGMENT_HEADER_A, base + MPQ_SEGMENT_HEADER_B};
@@ -581,11 +582,13 @@ static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *hea
     return rc;
 }
 
-/* Writes the header and links the file to its final name. Sets *installed_bytes to the size of the
- * file with that name, or to 0 if the generation was used and reclaimed in the meantime. In the
- * second case, no file is left behind: this function checks oldest_generation after linking, and
- * reclamation looks for the file after advancing oldest_generation, so at least one of the two
- * removes the file. */
+/* Writes the header, links the file to its final name, and sets *installed_bytes to the size of the
+ * file with that name.
+ *
+ * If this preparer is slow, other members may meanwhile have prepared, used and reclaimed the same
+ * generation. *installed_bytes is then 0, and the late file must be removed. This function checks
+ * oldest_generation after linking, and reclamation looks for the file after advancing
+ * oldest_generation, so at least one of them removes it. */
 static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
                                const char *name, uint64_t *installed_bytes, struct mpq_error *error)
 {
@@ -621,7 +624,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
     }
     if (io->stat(io, mpq_dir_fd(queue), final, &now) != 0) {
         *installed_bytes = 0;
-        if (errno == ENOENT) /* Another preparer's file had the name and was just reclaimed. */
+        /* Another preparer linked its file first, and that file has since been reclaimed. */
+        if (errno == ENOENT)
             return MPQ_OK;
         return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, final);
     }
@@ -635,8 +639,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
 }
 
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
- * sequence numbers of its items. Call this only after the segment file exists. If recovery later
- * finds the raised marks but not the file, it can then conclude that the file was deleted. */
+ * sequence numbers of its items. Call this only after the segment file exists, because recovery
+ * takes the raised marks as proof that the file was created, and treats its absence as a loss. */
 static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
                                          const struct mpq_call *call, struct mpq_error *error)
 {

@@ -55,7 +55,7 @@ bool mpq_roll_set_detached(struct mpq_queue *queue, struct mpq_segment *segment)
  * valid roll record. */
 bool mpq_roll_set_trimmed(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t bytes);
 
-/* Returns true if the segment's file has fewer disk blocks than its size requires. */
+/* Returns true if the segment's file is sparse: it has fewer disk blocks than its size requires. */
 bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 
 /* Returns trimmed_bytes from the roll record, or 0 if that is unreadable. The file is not mapped,

@@ -19,9 +19,10 @@ int mpq_segment_delete(struct mpq_queue *queue, const char *name)
     const int fd = queue->weak_lock ? -1 : io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
     const int rc = io->unlink(io, mpq_dir_fd(queue), name), failed = errno;
     struct stat now;
-    /* Release the blocks only if nothing needs the contents: the file has no other hard link, and
-     * no zero-copy view or running backup has locked MPQ_BYTE_VIEWS. Keep the segment header, in
-     * case a power cut undoes the unlink. */
+    /* Free the disk blocks now, unless something still needs the contents: another hard link, or a
+     * zero-copy view or running backup, both of which lock MPQ_BYTE_VIEWS. Keep the blocks of the
+     * segment header, so that the file still has a valid header if a power cut undoes the
+     * unlink. */
     if (rc == 0 && fd >= 0 && io->fstat(io, fd, &now) == 0 && now.st_nlink == 0 &&
         io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0)
         mpq_release_blocks(io, fd, MPQ_SEGMENT_FIRST, (uint64_t)now.st_size);

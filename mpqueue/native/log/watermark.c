@@ -75,7 +75,8 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
     if (segment == NULL)
         return 0; /* The record is optional, so this is not an error (see I3). */
     /* Writers take no lock, so this store may overwrite a newer record from another process. To
-     * repair that, store the record again for as long as the watermark keeps changing. */
+     * correct that, read the watermark again after storing, and repeat the store if it has
+     * changed. */
     uint64_t stored;
     do {
         store(segment, &record);

@@ -219,11 +219,13 @@ static void enter_segment(struct mpq_queue *queue, struct mpq_segment *segment,
     mpq_roll_write(queue, segment, &record);
 }
 
-/* Returns the size of a new segment that follows `generation` and receives `bytes` of frames. The
- * size is normally segment_size, or more if the frames need it. If no segment is in use, the size
- * is instead at most MPQ_SMALL_SEGMENT_BYTES, provided that the frames fit, so that a queue with
- * few items takes little disk space. A small segment counts as a whole one toward max_segments, so
- * it is used only if max_segments is at least SMALL_SEGMENT_MIN_RING. */
+/* Returns the size of the new segment after `generation`, which must hold `bytes` of frames. The
+ * size is normally segment_size, or more if the frames need it.
+ *
+ * If the queue has no segment in use, a small segment (at most MPQ_SMALL_SEGMENT_BYTES) is
+ * preferred, so that a queue with few items takes little disk space. This requires that the frames
+ * fit. It also requires that max_segments is at least SMALL_SEGMENT_MIN_RING, because a small
+ * segment counts as a whole one toward that limit. */
 static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t generation,
                                   uint64_t bytes)
 {
@@ -236,10 +238,13 @@ static uint64_t segment_bytes_for(const struct mpq_queue *queue, uint64_t genera
     return small ? mpq_min64(queue->segment_size, MPQ_SMALL_SEGMENT_BYTES) : queue->segment_size;
 }
 
-/* Chooses the claim's segment and offset, and lists the segments to roll into in `generations`,
- * terminated by 0. After MPQ_AGAIN, claim->need gives the reason. MPQ_NEED_SEGMENT means that
- * segment claim->need_generation must be prepared, and MPQ_NEED_NOTHING that it only has to be
- * mapped. MPQ_NEED_LOCK means that the next ROLL_MAX segments are all too small. */
+/* Chooses the claim's segment and offset. Lists the segments that the tail must roll into in
+ * `generations`, terminated by 0.
+ *
+ * If the result is MPQ_AGAIN, claim->need tells the caller what to do before it retries. With
+ * MPQ_NEED_SEGMENT, it must prepare segment claim->need_generation. With MPQ_NEED_NOTHING, it only
+ * has to map that segment. With MPQ_NEED_LOCK, it must wait briefly, because the next ROLL_MAX
+ * segments are all too small. */
 static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
                                            const struct mpq_tail_snapshot *tail, uint64_t bytes,
                                            struct mpq_claim *claim,
@@ -411,10 +416,13 @@ static void skip_corrupt_segment(struct mpq_queue *queue, struct mpq_tail_snapsh
     atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* Implements mpq_claim. The variable `stuck` means that the tail must move although no frames are
- * claimed. This happens for MPQ_CLAIM_ROLL, and when empty preallocated segments have used up
- * max_segments but are all too small for the item. Moving the tail through those segments lets them
- * be reclaimed. Otherwise the put would have to wait until smaller items had filled them. */
+/* Implements mpq_claim.
+ *
+ * In two cases, the tail moves although no frames are claimed, and the variable `stuck` is true.
+ * The first is MPQ_CLAIM_ROLL. In the second, the item is too large for every preallocated segment,
+ * and max_segments allows no further segment. Moving the tail through the empty segments lets the
+ * consumer reclaim them, which makes room for a larger one. Otherwise the put would have to wait
+ * until smaller items had filled them. */
 static MPQ_INLINE mpq_status claim_frames(struct mpq_queue *queue, const struct mpq_item_in *items,
                                           uint32_t count, const struct mpq_lock_wait *wait,
                                           struct mpq_guard *guard, struct mpq_claim *claim,
@@ -568,7 +576,8 @@ mpq_status mpq_claim_publish(struct mpq_queue *queue, const struct mpq_item_in *
         offset -= extent_of(&items[i]);
         struct mpq_frame *frame = (void *)(claim->segment->base + offset);
         uint64_t expected = MPQ_STATE(queue->incarnation, MPQ_CLAIMED);
-        /* A delayed item is published with a mark, so that the consumer need not write one. */
+        /* Publish a delayed item with the mark MPQ_MARK_DELAYED. The consumer can then make it a
+         * held item without having to write a mark itself. */
         const unsigned code = MPQ_UNLIKELY(items[i].delayed) ? MPQ_MARK_DELAYED : MPQ_READY;
         /* SYNC publish: this release pairs with the acquire in load_header and mpq_frame_read_fast.
          * The operation is sequentially consistent, so that it happens before mpq_wake checks for

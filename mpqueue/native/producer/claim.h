@@ -24,8 +24,9 @@ enum mpq_claim_kind {
     /* An item that moves to or from the dead-letter queue. The limits apply, but an empty queue
      * accepts the item even if the metadata of the move makes it larger than max_bytes. */
     MPQ_CLAIM_MOVE,
-    /* Claims no frames. If the items do not fit in the tail's segment, the tail moves to a segment
-     * in which they fit. The claim then returns MPQ_EMPTY. */
+    /* Only moves the tail, and claims no frames. If the given items would not fit in the tail's
+     * segment, the tail moves to a segment in which they would fit. Success is reported as
+     * MPQ_EMPTY. */
     MPQ_CLAIM_ROLL,
     /* A copy of a queued item. It may use the spare segments, and it ignores capacity, max_bytes,
      * max_item, sealing and shutdown. */

@@ -14,9 +14,9 @@
  * I2. An insertion writes the slot, then `count`, then the bucket. A bucket thus never refers to
  *     a key above `count`, and a key can be missing from its bucket only if its producer died
  *     during the insertion.
- * I3. A key is ignored if its claim is a gap. A lookup cannot check that for a frame below the
- *     window start, which may have been reclaimed. The consumer therefore invalidates a gap's key
- *     before it resolves the gap.
+ * I3. A key is ignored if its put failed and left a gap. A lookup normally reads the frame to check
+ *     this, but a frame below the window start may have been reclaimed. The consumer therefore
+ *     invalidates a gap's key before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last. */
 #include "producer/dedup.h"
@@ -190,9 +190,10 @@ static _Atomic uint64_t *bucket_of(const struct mpq_queue *queue, const uint64_t
         queue)[hash[0] & (mpq_dedup_bucket_count(queue->initial_options.key_window) - 1)];
 }
 
-/* The window start, oldest segment and durable watermark, as read before a lookup. If a put failed
- * and left a gap, the consumer invalidates that put's key before the window start passes the gap.
- * The window start is read first, so the lookup never mistakes a gap below it for an item. */
+/* The window start, oldest segment and durable watermark, which are read before a lookup begins.
+ * The lookup assumes that a valid key below the window start belongs to an item and not to a gap.
+ * This is safe because the consumer invalidates a gap's key before it moves the window start past
+ * the gap, and the lookup reads the window start before it reads the key. */
 struct bounds {
     uint64_t window_start, oldest, durable;
 };
@@ -217,7 +218,9 @@ static enum found classify_match(struct mpq_queue *queue, const struct bounds *b
     switch (mpq_state_decode(atomic_load(mpq_frame_state((void *)(segment->base + offset))))) {
     case MPQ_GAP: return FOUND_NONE;
     case MPQ_CLAIMED: return FOUND_PENDING;
-    default: return FOUND_ITEM; /* A corrupt item is reported as lost, and its key stays valid. */
+    /* The item is published or corrupt. A corrupt item will be reported as lost, but a repeated put
+     * of its key is still a duplicate. */
+    default: return FOUND_ITEM;
     }
 }
 
@@ -269,8 +272,9 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         if (found == FOUND_NONE)
             continue;
         if (found != FOUND_ITEM) {
-            /* If this attempt has found duplicates, remove them from new_items before waiting. The
-             * next attempt does not look them up again, so it would not remove them. */
+            /* This key requires a wait. If earlier keys of the batch were duplicates, postpone the
+             * wait to the next attempt and remove them from new_items now. The next attempt skips
+             * known duplicates, so it would not remove them. */
             if (claim->need == MPQ_NEED_SMALLER_BATCH)
                 break;
             keyed->wait_position = position;
@@ -298,7 +302,9 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
     const uint64_t number = mpq_load(keys->count) + 1;
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     _Atomic uint64_t *bucket = bucket_of(queue, hash);
-    /* SYNC slots: a reader that sees any store below also sees the preceding update of `count` */
+    /* SYNC slots: this fence orders the previous update of `count` before the stores below. A
+     * reader that sees any of the new values can thus tell from `count` that the slot's old key has
+     * expired. */
     atomic_thread_fence(memory_order_release);
     mpq_store(at->hash[0], hash[0]);
     mpq_store(at->hash[1], hash[1]);
@@ -344,7 +350,8 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
         low = count > window ? count - window + 1 : 1;
         while (low < high) {
             const uint64_t middle = low + (high - low) / 2;
-            /* SYNC slots: the acquire loads order the next read of `count` after them */
+            /* SYNC slots: these loads use acquire ordering, so that `count` is read again only
+             * after them. That read detects slots that were overwritten during the search. */
             if (atomic_load_explicit(&mpq_dedup_slot_at(queue, middle)->seq, memory_order_acquire) <
                 seq)
                 low = middle + 1;
@@ -356,10 +363,12 @@ static uint64_t first_key_from(struct mpq_queue *queue, uint64_t seq)
     return low;
 }
 
-/* No lock is needed. If a producer reuses the key's slot concurrently, `position` changes and the
- * compare-and-swap fails harmlessly. A key that recovery marked MPQ_DEDUP_DURABLE is not
- * invalidated, because its item may still exist: if the item was moved to the tail, a power cut can
- * turn the original frame into a gap while the copy survives. */
+/* This function needs no lock. If a producer reuses the key's slot concurrently, `position` changes
+ * and the compare-and-swap fails harmlessly.
+ *
+ * A key that recovery marked MPQ_DEDUP_DURABLE stays valid, because its item may still exist
+ * although its frame is a gap. This happens if the item was copied to the tail, and a power cut
+ * then turned the original frame into a gap while the copy survived. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, first_key_from(queue, seq));

@@ -70,7 +70,8 @@ static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start)
 {
     const uint64_t count = atomic_load(&queue->dedup->count);
-    /* SYNC slots: the acquire loads order the caller's next read of `count` after them */
+    /* SYNC slots: these loads use acquire ordering, so that the caller's next read of `count`
+     * happens after them. That read detects slots that were overwritten during the search. */
     while (first <= count && atomic_load_explicit(&mpq_dedup_slot_at(queue, first)->seq,
                                                   memory_order_acquire) < window_start)
         first++;
@@ -161,9 +162,9 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
         return MPQ_OK;
     const uint64_t saved = mpq_load(keys->saved),
                    window_start = mpq_consumer_record_read(queue->control).window_start;
-    /* A key expires once key_window newer keys have been added, which can happen before it is
-     * saved. Write zeros to the slots of such keys, to erase the older records that the file still
-     * has there. */
+    /* Some unsaved keys may already have expired, because key_window newer keys were added.
+     * `lookback` exceeds key_window so that the most recently expired keys are included. They are
+     * written as zeros, which erases the older records in their slots of the file. */
     const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */

@@ -228,15 +228,17 @@ static bool is_empty(const struct mpq_queue *queue)
 
 /* Prepares the segment that a claim needs, and leaves the last size tried in claim->need_bytes.
  *
- * If the disk has no room, other sizes are tried. Any new segment helps, because the tail's current
- * segment can be reclaimed only after the tail has left it. The first fallback is segment_size,
- * which needs no new space if a file was kept for reuse. Smaller sizes follow, and must match those
- * in _model/sizing.py.
+ * If the disk has no room for the requested size, other sizes are tried. Even a small segment is
+ * useful, because the current segment can be reclaimed only after the tail has moved out of it. The
+ * first fallback is segment_size, which needs no new space if a file was kept for reuse. Smaller
+ * sizes follow, and must match those in _model/sizing.py.
  *
- * SMALLEST_SEGMENT_BYTES can take the disk's last free blocks, so it is tried in only two cases:
- * for copied or moved items, which can free more space than they take, and for an empty queue, in
- * which no ack can free space. If every size fails, the files that are kept for reuse are deleted.
- * This frees space for an item that is too large to reuse one of them. */
+ * The last fallback, SMALLEST_SEGMENT_BYTES, may use up the disk's last free blocks, so it is tried
+ * in only two cases. One is a copy or move of existing items, which can free more space than it
+ * takes. The other is an empty queue, where waiting for acks would never free any space.
+ *
+ * If every size fails, the files that are kept for reuse are deleted. Their space can then hold an
+ * item that is too large for any one of them. */
 static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
                                                const struct mpq_item_in *items, uint32_t count,
                                                struct mpq_claim *claim, const struct mpq_call *call,
@@ -260,7 +262,8 @@ static MPQ_NOINLINE mpq_status prepare_segment(struct mpq_queue *queue,
         status = (copy ? mpq_segment_prepare_spare
                        : mpq_segment_prepare)(queue, claim->need_generation, bytes, call, error);
     }
-    /* After MPQ_OK, the caller repeats the claim, which calls this function again. */
+    /* If deleting the kept files freed space, return MPQ_OK. The caller then repeats the claim and
+     * calls this function again. */
     return status == MPQ_NO_SPACE && mpq_segments_delete_kept(queue) ? MPQ_OK : status;
 }
 
@@ -350,7 +353,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     /* The consumer wakes only one producer when it frees space, so each producer wakes the next. */
     if (waited_for_space && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
-        /* Set space_waiting again, so that mpq_producer_blocked() reports the refused put. */
+        /* The wake above may have cleared space_waiting. If this put failed because the queue is
+         * full, set the flag again, so that mpq_producer_blocked() returns true. */
         if (status == MPQ_FULL)
             (void)mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
     }

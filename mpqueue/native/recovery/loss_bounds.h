@@ -26,10 +26,13 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
                                      const char *boot_id, struct mpq_loss_bounds *bounds,
                                      struct mpq_error *error);
 
-/* Quarantines the segments that remain after an older copy of the queue was restored over its
- * directory, and removes them from `found`. Such segments lie beyond the restored tail and belong
- * to another epoch, so a rebuild would count the sequence numbers in between as lost items. Does
- * nothing unless the meta file and the previous control file have the same epoch. */
+/* Handles a queue that was restored by writing an earlier copy of its files over the directory.
+ * Segment files that were created after the copy was made are then left over. This function
+ * quarantines them and removes them from `found`. Otherwise a rebuild would count the sequence
+ * numbers between the restored tail and those segments as lost items.
+ *
+ * A leftover segment is one that lies beyond the restored tail and belongs to another epoch.
+ * Nothing is done unless the meta file and the previous control file have the same epoch. */
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
                                     struct mpq_generations *found, struct mpq_error *error);
 

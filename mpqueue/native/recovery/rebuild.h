@@ -35,8 +35,8 @@ struct mpq_rebuild_state {
     uint64_t held_items, first_held, committed_mark_number; /* see struct mpq_consumer_record */
     struct mpq_generations held; /* the segments with held items */
     uint64_t torn, lost, lost_bytes, lost_segments;
-    /* The number of seqs that were unresolved before the rebuild and that the scan has either found
-     * or counted as missing. */
+    /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
+     * finding their frames or by counting them as missing. */
     uint64_t accounted;
     uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
     bool missing_head; /* files are missing before the first frame */

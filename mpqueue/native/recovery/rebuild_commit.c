@@ -20,8 +20,8 @@
 #include "recovery/rebuild.h"
 #include "recovery/segment_sweep.h"
 
-/* The number of segments that retained segments must leave free: the next tail segment, a
- * preallocated segment and one for compaction. */
+/* When a rebuild keeps old segments for the `retain` option, it leaves this much of max_segments
+ * unused: one segment for the tail, one preallocated segment and one for compaction. */
 #define RETAIN_MARGIN 3u
 
 static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
@@ -120,7 +120,8 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
             mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_high_water - 1);
         if (found->count != 0)
             used = mpq_max64(used, found->list[found->count - 1]);
-        /* The window start will move to the tail, and must remain after every held item. */
+        /* No frames remain after the window start, so it will move to the new tail. Held items must
+         * stay below the window start, so place the tail after the last segment that has any. */
         if (r->held.count != 0)
             used = mpq_max64(used, r->held.list[r->held.count - 1] + 1);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
@@ -180,10 +181,12 @@ static void fill_control(struct mpq_rebuild_state *r, const struct mpq_meta_slot
     }
 }
 
-/* Removes the segment files that follow the last item, other than those in r->held. A file is
- * deleted if it is empty, or if its header is valid and no items are missing at the end of the log.
- * Otherwise it may contain lost data and is quarantined. A file between the window start and the
- * last item is also quarantined if it is not empty and cannot be mapped. */
+/* Removes the unused segment files after the last item, except for those in r->held. A file is
+ * quarantined instead of deleted if it may contain lost data: its header is invalid, or items are
+ * missing at the end of the log. An empty file is always deleted.
+ *
+ * Also quarantines the files between the window start and the last item that cannot be mapped,
+ * unless they are empty. */
 static void remove_unused_segments(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                                    uint64_t window_generation)
 {
@@ -287,9 +290,10 @@ static uint64_t disk_usage(struct mpq_queue *queue, const char *name)
                : 0;
 }
 
-/* Fails unless the disk has room to recreate the control file, the cursor file or both, whichever
- * is lost. The space of the segments without unresolved items counts as free, because they will be
- * deleted. Without this check, an open that is certain to fail would still start a new epoch. */
+/* Checks that the disk has room to recreate a lost control file or cursor file. Segments without
+ * unresolved items count as free space, because they will be deleted. The check makes the open fail
+ * early. Otherwise each attempt to open the queue would start a new epoch before it ran out of
+ * space. */
 static mpq_status check_space(struct mpq_rebuild_state *r, const struct mpq_generations *found,
                               struct mpq_error *error)
 {
@@ -388,9 +392,10 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     for (uint32_t i = found->count; i-- > 0;)
         if (found->list[i] >= window_generation && found->list[i] <= r->last)
             oldest = found->list[i];
-    /* If the file of the window start's segment is missing, still count that segment as in use, so
-     * that the consumer tries to read it and reports the loss. No file is expected if the queue is
-     * new, or if an earlier rebuild left the window start just before the oldest segment. */
+    /* If the segment file at the window start is missing, still include it in the ring, so that the
+     * consumer tries to read it and reports the loss. There are two cases in which that file never
+     * existed (`no_file`): the queue is new, or an earlier rebuild placed the window start in the
+     * unused generation just before the oldest segment. */
     const bool no_file =
         window_generation == 0 || r->window_position == MPQ_POSITION(oldest - 1, 0);
     if (r->last != 0 && window_generation < oldest && (!no_file || r->missing_head))

@@ -80,7 +80,8 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
     return status;
 }
 
-/* Quarantines the corrupt data that may have contained the missing items. */
+/* Quarantines the corrupt data in the segments of r->held. A repair calls this when it finds fewer
+ * held items than the cursor records, because that data may have contained them. */
 static void quarantine_corrupt(struct mpq_rebuild_state *r)
 {
     for (uint32_t i = 0; i < r->held.count; i++) {

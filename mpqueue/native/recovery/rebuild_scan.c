@@ -260,8 +260,9 @@ static void recover_frame(struct mpq_rebuild_state *r, struct mpq_segment *segme
     r->next = seq + 1;
 }
 
-/* Returns the offset of a valid frame that lies within the frame `outer`, or 0 if there is none. A
- * producer that was killed during a claim can leave a header whose length covers later items. */
+/* Returns the offset of a valid frame that lies within the frame `outer`, or 0 if there is none.
+ * Frames can appear to overlap if a producer was killed during a claim: its header may remain, with
+ * a length that covers items that other producers wrote later. */
 static uint64_t find_nested_frame(struct mpq_rebuild_state *r, struct mpq_segment *segment,
                                   uint64_t offset, const struct mpq_frame_info *outer)
 {
@@ -427,9 +428,10 @@ static mpq_status check_owner(struct mpq_rebuild_state *r, const struct mpq_gene
         r->queue->path);
 }
 
-/* Returns the index of the segment at which the scan starts if there is no valid cursor slot. The
- * scan starts just after the newest segment that is flagged as detached, because any segment up to
- * that one may have been reclaimed, so a missing file there is not a loss. */
+/* Returns the index of the segment at which the scan starts if there is no valid cursor slot. That
+ * is the segment after the newest detached one, or the first segment if none is detached. Starting
+ * earlier would report false losses, because the files between detached segments may have been
+ * reclaimed normally. */
 static uint32_t first_in_ring(struct mpq_rebuild_state *r, const struct mpq_generations *found)
 {
     for (uint32_t i = found->count; i > 0; i--) {
@@ -483,9 +485,9 @@ static void init_scan(struct mpq_rebuild_state *r, const struct mpq_generations 
     r->scanned = r->window_position;
 }
 
-/* Returns true if all segment files from the window start on have disappeared: the scan found no
- * frame and no valid segment header, although meta shows that a segment was created after the last
- * position that the cursor file knows of. */
+/* Returns true if all segment files from the window start on have disappeared. Two things must be
+ * true. First, the scan found no frame and no valid segment header. Second, the high-water mark in
+ * meta shows that a segment was created after the last position recorded in the cursor. */
 static bool all_segments_missing(const struct mpq_rebuild_state *r,
                                  const struct mpq_meta_slot *meta)
 {
@@ -494,8 +496,9 @@ static bool all_segments_missing(const struct mpq_rebuild_state *r,
            known < meta->generation_high_water - MPQ_GENERATION_BLOCK;
 }
 
-/* Quarantines the bytes between the last readable frame and the durable watermark, in the
- * watermark's segment only, before padding replaces them. */
+/* Quarantines the unreadable bytes between the last readable frame and the durable watermark,
+ * because padding is about to replace them. Only the segment that contains the watermark is
+ * examined. */
 static void quarantine_end(struct mpq_rebuild_state *r)
 {
     const uint64_t generation = MPQ_POSITION_GEN(r->durable);
@@ -533,15 +536,17 @@ static void count_missing_end(struct mpq_rebuild_state *r, const struct mpq_meta
     if (count != 0)
         quarantine_end(r);
     if (r->options->repair) {
-        /* Do not advance r->next, or the consumer would count these items as lost a second time. */
+        /* A repair counts the loss itself. It leaves r->next unchanged, because the consumer would
+         * otherwise find these seqs missing and count them as lost a second time. */
         r->lost += count;
         r->lost_segments += count != 0;
         return;
     }
     r->missing_end = count;
     r->unresolved += count;
-    /* Advance r->next past `count` unresolved seqs. No seq beyond the ack window can be resolved,
-     * so the loop stops there and the remainder is added in one step, however large it is. */
+    /* Advance r->next past the seqs of the `count` missing items, skipping resolved seqs. Only seqs
+     * within the ack window can be resolved, so only those are checked one by one. The rest of
+     * `count`, which may be huge, is added in one step. */
     const uint64_t window_end = r->window_start + (uint64_t)r->queue->window_words * 32;
     for (; count != 0 && r->next < window_end; r->next++)
         count -= !resolved_before(r, r->next);
@@ -632,9 +637,10 @@ static mpq_status enter_segment(struct mpq_rebuild_state *r, const struct mpq_ge
     if (ended == 0 || ended > first_seq)
         ended = first_seq;
     if (found->list[i] != MPQ_POSITION_GEN(r->window_position) && ended > r->next) {
-        /* A power cut cannot remove a segment file, so items in a missing file count as lost rather
-         * than torn. However, if the window start is just before this segment, no file is missing.
-         * The missing items were then stored at the start of this segment, and may be torn. */
+        /* The items below `ended` are missing. Normally their segment file has disappeared. A power
+         * cut cannot cause that, so they count as lost rather than torn. The exception (`here`) is
+         * a window start in the unused generation just before this segment. No file is missing
+         * then: the items were stored at the start of this segment, and may be torn. */
         const bool here = r->last == 0 && r->window_position == MPQ_POSITION(found->list[i] - 1, 0);
         const bool guaranteed = !here || is_guaranteed(r, found->list[i], MPQ_SEGMENT_FIRST);
         const bool missing = count_missing(r, guaranteed, ended) != 0 && guaranteed;

@@ -69,7 +69,8 @@ static bool was_restored(struct mpq_queue *queue)
 }
 
 /* Returns the offset at which the written part of a segment file ends, or UINT64_MAX if unknown.
- * The caller stops there, because reading the rest would fill the page cache with zeros. */
+ * The caller searches for frames only up to that offset, because reading the rest would fill the
+ * page cache with zeros. */
 static uint64_t data_end(struct mpq_queue *queue, uint64_t generation, uint64_t from)
 {
     mpq_io *io = queue->io;
@@ -120,9 +121,10 @@ static bool cursor_is_ahead(struct mpq_queue *queue, uint64_t next_seq)
     return ahead;
 }
 
-/* Returns true if the control file is valid and neither the segments nor the cursor file show an
- * item beyond its tail. Sets *active_gone if the tail's segment is missing or truncated. Such a
- * segment does not make the result false, because the control file shows which items were lost. */
+/* Returns true if the control file is valid and up to date, which means that neither the segments
+ * nor the cursor file show an item beyond its tail. Sets *active_gone if the tail's segment is
+ * missing or truncated. The control file can still be used in that case, because it shows which
+ * items were lost. */
 static bool control_is_current(struct mpq_queue *queue, const struct mpq_generations *found,
                                bool *active_gone)
 {
@@ -191,8 +193,9 @@ static uint64_t oldest_needed(struct mpq_queue *queue, const struct mpq_generati
     if (fd >= 0)
         queue->io->close(queue->io, fd);
     queue->io->free(queue->io, slot);
-    /* Skip the segments that were already reclaimed. Keep all the others if items are held or
-     * `retain` is set, because only the consumer can tell which of them may be deleted. */
+    /* Do not start the ring before its previous start, because the earlier segments were already
+     * reclaimed or detached. If items are held or `retain` is set, do not start it later either,
+     * because only the consumer can tell which segments may be deleted. */
     const bool keep_ring = *any_held || mpq_load(queue->control->retain_ns) != 0;
     uint64_t previous_oldest = mpq_load(queue->control->oldest_generation);
     uint64_t current = MPQ_POSITION_GEN(mpq_consumer_record_read(queue->control).window_position);
@@ -350,7 +353,8 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     }
     mpq_config_store(control, &meta->options);
     /* Raise the incarnation counter to the current time in microseconds, so that no incarnation is
-     * reused even if the counter is corrupt. At most one member joins per microsecond. */
+     * reused even if the counter is corrupt. The time exceeds every earlier incarnation, because
+     * members join less often than once per microsecond. */
     mpq_atomic_max(&control->next_incarnation,
                    mpq_max64(meta->epoch, queue->io->wall_ns(queue->io) / 1000));
     /* No process is waiting for a flush, so the flush counters can restart at 0. */

@@ -9,8 +9,9 @@
 void mpq_sweep_segments(struct mpq_queue *queue, const struct mpq_generations *found,
                         const struct mpq_generations *held, uint64_t oldest, uint32_t keep);
 
-/* Sets control->held_segments to the share of max_segments that the segments in `held` below
- * `oldest` use. A trimmed segment counts only with its trimmed size. */
+/* Computes how many segments' worth of space the segments in `held` below `oldest` occupy, and
+ * stores the result in control->held_segments, which counts toward max_segments. For a trimmed
+ * segment, only the size after trimming is counted. */
 void mpq_count_detached(struct mpq_queue *queue, const struct mpq_generations *held,
                         uint64_t oldest);
 

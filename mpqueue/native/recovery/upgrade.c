@@ -9,7 +9,8 @@
  * I1. The marks are written after meta, so a release that reads only format 1 never sees them.
  * I2. The marks are durable before the cursor and the control file are overwritten, and a repeated
  *     upgrade keeps them.
- * I3. A resolved item gets no mark, because the mark would make it a held item. */
+ * I3. A resolved item gets no mark, because the mark would make it count as held, and therefore
+ *     unresolved, again. */
 #include <string.h>
 
 #include "base/error.h"
@@ -112,9 +113,10 @@ static mpq_status load_control(struct mpq_rebuild_state *r, const char *boot_id,
         status = mpq_fail_errno(error, "%s: cannot read the control file", queue->path);
     } else if (record != NULL) {
         update_slot(r, &old, record);
-        /* Clear the MPQ_ATTEMPTS_CONFIRMED bit, which had another meaning in format 1. An attempt
-         * that the cursor does not list may have ended in a crash with other items in flight, so
-         * the item cannot be blamed for it. */
+        /* Clear the MPQ_ATTEMPTS_CONFIRMED bit, which had another meaning in format 1. It now means
+         * that no other item can have caused the failure. That is not known for these attempts,
+         * because the consumer may have crashed with several items in flight. The caller sets the
+         * bit again for the attempts that the cursor lists. */
         for (uint64_t i = 0; i < items; i++)
             mpq_store(queue->attempts[i], mpq_load(queue->attempts[i]) & ~MPQ_ATTEMPTS_CONFIRMED);
         r->has_old_attempts = true;

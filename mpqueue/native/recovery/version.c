@@ -29,7 +29,9 @@ struct file_kind {
     uint64_t magic;
     uint64_t second_copy; /* offset of the header's second copy, or 0 if there is none */
     uint64_t hash_offset, hashed_bytes, hash_seed;
-    bool sized; /* The checksum covers prefix.bytes bytes, and hashed_bytes is the maximum. */
+    /* If true, the header states how many bytes its checksum covers (prefix.bytes), and
+     * hashed_bytes is only an upper limit. */
+    bool sized;
 };
 
 static uint32_t stated_version(const struct file_kind *kind, const uint8_t *header)

@@ -414,8 +414,9 @@ void mpq_tail_write(struct mpq_queue *queue, const struct mpq_tail_snapshot *now
     struct mpq_control *control = queue->control;
     uint64_t select = mpq_load(control->tail_select);
     uint64_t words[TAIL_WORDS] = {now->position, now->next_seq, now->items, now->bytes, 0};
-    /* Make the previous update of tail_select visible before overwriting the inactive half, so that
-     * a reader that is still reading that half retries. */
+    /* A slow reader may still be reading the half that is about to be overwritten. This fence
+     * ensures that a reader that sees any new data also sees that tail_select has changed, and so
+     * retries. */
     atomic_thread_fence(memory_order_release);
     store_half(&control->tail[(select + 1) & 1].position, words, TAIL_WORDS);
     /* SYNC tail: this store commits the claim */

@@ -1,6 +1,7 @@
 /* handle.c - Identity of an open queue, and the events that are reported to its caller.
  *
- * I1. The UUID in an item's id depends only on the epoch in which the item was written. */
+ * I1. The UUID in an item's id depends only on the epoch in which the item was written. An item
+ *     therefore has the same id in a backup, although the backup has a UUID of its own. */
 #include "shm/handle.h"
 
 #include <fcntl.h>
@@ -82,8 +83,9 @@ int mpq_dir_fd(struct mpq_queue *queue)
 
 int mpq_stat_own_file(struct mpq_queue *queue, const char *name, uint64_t inode, struct stat *out)
 {
-    /* Finding the expected file proves that the stored descriptor is still the queue directory, so
-     * the two system calls that verify the descriptor are needed only if that fails. */
+    /* Other code may have closed the directory's descriptor, and mpq_dir_fd() needs two system
+     * calls to check for that. Try the unchecked descriptor first. If it leads to the expected
+     * file, it must still refer to the queue directory. */
     mpq_io *io = queue->io;
     const int result = io->stat(io, atomic_load(&queue->directory.number), name, out);
     if (result == 0 && out->st_ino == inode && out->st_dev == queue->meta_device)

@@ -18,8 +18,11 @@ struct mpq_segment {
     /* Set after the first flush through this mapping. That flush marks the pages dirty again, in
      * case an earlier attempt to write them to disk failed. */
     bool flushed_before;
-    bool is_new_file; /* The end of the file had never been written when the file was mapped. */
-    /* An upper bound on the end of the frames that existed when this handle opened the file. */
+    /* True if the file's last page had never been written when the file was mapped, as is the case
+     * for a newly created file. */
+    bool is_new_file;
+    /* The frames that already existed when this handle mapped the file end at or before this
+     * offset. The first flush writes them again if they are not yet durable. */
     uint64_t inherited_end;
     uint64_t prefetched; /* offset up to which the scan has requested pages */
     uint64_t read_ahead; /* offset at which the scan requests more pages */

@@ -64,7 +64,7 @@ bool mpq_member_is_dead(struct mpq_queue *queue, uint64_t incarnation)
         return false; /* The member is the caller's own handle. */
     if (incarnation == 0 || incarnation > MPQ_INCARNATION_MAX ||
         incarnation > mpq_load(queue->control->next_incarnation))
-        return true; /* This incarnation was never assigned, so the value is corrupt. */
+        return true; /* No member ever had this incarnation, so it was read from corrupt data. */
     if (io->locked(io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS + incarnation) != 0)
         return false;
     if (weak_but_alive(queue, incarnation))
@@ -256,9 +256,10 @@ static mpq_status check_same_control(struct mpq_queue *queue, struct mpq_error *
     return mpq_check_control_identity(queue, error);
 }
 
-/* thread_calls counts this thread's calls in progress on each queue. Only the forking thread
- * survives a fork, so a forked child sets active_calls to that thread's count from this table. The
- * count can exceed 1, because a signal handler can call the queue during another call. */
+/* thread_calls counts this thread's calls in progress on each queue. A forked child uses it to
+ * correct active_calls, which includes the calls of parent threads that do not exist in the child.
+ * A thread's count can exceed 1, because a signal handler can call the queue during another
+ * call. */
 #define MAX_NESTED_QUEUES 16
 static _Thread_local struct {
     const struct mpq_queue *queue;

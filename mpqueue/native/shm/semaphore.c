@@ -17,10 +17,10 @@ static bool set_or_match(_Atomic uint64_t *word, uint64_t mine)
     return atomic_compare_exchange_strong(word, &found, mine) || found == mine;
 }
 
-/* Records the device and inode of this handle's semaphore in the control file, unless another
- * member has done so. Returns false if the recorded semaphore is a different one. Only a member
- * whose device matches may record the inode, so the two values stay consistent if a process dies
- * between the two stores. */
+/* Returns false if the other members use a different semaphore from this handle's. The first member
+ * records its semaphore's device and inode in the control file, and later members compare theirs
+ * with it. If the first member dies after recording only the device, a later member with the same
+ * device records the inode, so the two values always describe one semaphore. */
 static bool semaphore_is_shared(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;

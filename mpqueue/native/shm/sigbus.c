@@ -66,8 +66,10 @@ static struct region *region_new(void)
             return region;
     }
     struct region *created = calloc(1, sizeof *created);
+    /* Without a region, the handler cannot recognize the mapping, so truncating the control file
+     * can kill the process. */
     if (created == NULL)
-        return NULL; /* The mapping stays unprotected, so truncating it can kill the process. */
+        return NULL;
     atomic_store(&created->base, 1);
     created->next = atomic_load(&regions);
     while (!atomic_compare_exchange_weak(&regions, &created->next, created))
@@ -99,7 +101,8 @@ static void init_replacement(struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
     mpq_config_store(control, &queue->initial_options);
-    /* Keep mpq_member_is_dead from treating live incarnations as never assigned. */
+    /* mpq_member_is_dead reports a member as dead if its incarnation is too high to have been
+     * assigned. Use the maximum here, so that this does not happen to live members. */
     mpq_store(control->next_incarnation, MPQ_INCARNATION_MAX);
     mpq_store(control->oldest_generation, 1);
 }
@@ -134,10 +137,12 @@ static void take_default_action(int signal_number, bool fault)
         raise(signal_number);
 }
 
-/* State for detecting signal handlers that call each other in a cycle, before the stack overflows.
- * Without a cycle, each of our handlers forwards a signal at most once, so a nesting depth above
- * ENTRIES indicates a cycle. A handler that exits by longjmp leaves stale values here, so `depth`
- * is incremented only if the current stack frame is deeper than `frame`. */
+/* State for detecting signal handlers that forward a signal to each other in a cycle, which would
+ * overflow the stack. `depth` counts the nested calls of our handlers. Each of them normally
+ * forwards a signal at most once, so a depth above ENTRIES indicates a cycle.
+ *
+ * A handler that exits by longjmp leaves stale values here. A call therefore counts as nested only
+ * if its stack frame is deeper than `frame`. Otherwise `depth` restarts at 0. */
 static __thread struct {
     uintptr_t frame; /* stack frame of the innermost handler that is forwarding a signal, or 0 */
     unsigned depth;
