@@ -93,8 +93,9 @@ static void set_window_bit(struct mpq_consumer *consumer, uint64_t seq)
     record->word_value |= 1ULL << (seq & 31);
 }
 
-/* Changes an entry that has a mark, is in a heap or is being moved to MPQ_ENTRY_RESOLVED, and
- * updates the heaps and counts that include it. The caller updates the totals. */
+/* Sets an entry's state to MPQ_ENTRY_RESOLVED, and updates the heaps and counts that include the
+ * entry. This is the slow path, for an entry that has a mark, is in a heap or is being moved. The
+ * caller updates the totals. */
 static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     const enum mpq_entry_state before = entry->state;
@@ -116,7 +117,8 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     struct mpq_consumer_snapshot *record = &consumer->record;
-    /* The record has room for one word of the ack window, so commit any other word first. */
+    /* The consumer record can carry only one modified word of the ack window. If it already carries
+     * a different word from the one that contains `seq`, commit that word first. */
     if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
         write_record(consumer);
         consumer->record_changed = true; /* The next commit must still wake waiters. */
@@ -189,10 +191,13 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
     return MPQ_OK;
 }
 
-/* The fast path of mpq_ack_many(). Acks items from the start of `seqs` for as long as they are in
- * flight with a matching token, have no lease or mark, and belong to the ack window word that is
- * already being modified. Returns the number of items acked. It acks nothing once the consumer has
- * recorded any failure, because only the slow path deletes an acked item's failure history. */
+/* The fast path of mpq_ack_many(). Acks the items of `seqs` in order, stops at the first that does
+ * not qualify, and returns the number acked. An item qualifies if it is in flight with a matching
+ * token, has no lease or mark, and its ack bit is in the word that consumer->record already
+ * carries.
+ *
+ * The fast path does not delete failure histories, so it acks nothing once the consumer has
+ * recorded a failure. */
 static uint32_t ack_same_word(struct mpq_consumer *consumer, const uint64_t *seqs,
                               const uint64_t *tokens, uint32_t count)
 {

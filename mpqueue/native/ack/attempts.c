@@ -26,7 +26,8 @@ uint16_t mpq_attempts_inherited(const struct mpq_scan_result *out)
     size_t length;
     uint32_t attempts;
     const uint8_t *value = mpq_extension_find(ext, ext_length, MPQ_EXT_ATTEMPTS, &length);
-    /* A dead letter records the original's attempts but does not inherit them. */
+    /* Return 0 for a dead letter, which has an MPQ_EXT_REASON entry. Its stored count describes the
+     * original item, and does not count as attempts of the dead letter itself. */
     if (value == NULL || length != sizeof attempts ||
         mpq_extension_find(ext, ext_length, MPQ_EXT_REASON, &length) != NULL)
         return 0;
@@ -84,8 +85,9 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
-/* Clears consumer->alone when another item is delivered. If the item that was alone is still in
- * flight, its attempt becomes unconfirmed, because either item could now cause a crash. */
+/* Called when a second item is delivered after the item consumer->alone, which had been the only
+ * one in flight. Clears that field. If the first item is still in flight, its attempt becomes
+ * unconfirmed, because a crash could now be the fault of either item. */
 static void end_alone(struct mpq_consumer *consumer)
 {
     struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
@@ -121,7 +123,8 @@ void mpq_attempts_defer(struct mpq_consumer *consumer)
 
 void mpq_attempts_refund(struct mpq_entry *entry)
 {
-    /* A counter that has reached its maximum may have missed attempts, so it is not decremented. */
+    /* The counter stops at UINT16_MAX, so at that value the true count may be higher. Do not
+     * decrement it then. */
     if (!entry->uncounted && entry->attempts != 0 && entry->attempts != UINT16_MAX)
         entry->attempts--;
     entry->uncounted = true;

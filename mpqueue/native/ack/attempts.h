@@ -25,22 +25,26 @@ void mpq_attempts_read(const struct mpq_queue *queue, struct mpq_scan_result *ou
 /* Counts the delivery of an in-flight item as an attempt. */
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Called instead of mpq_attempts_increment() for a delivery that a supervisor will count later. If
- * another item was in flight alone, that item's attempt becomes unconfirmed. */
+/* Called instead of mpq_attempts_increment() after mpq_supervise(), when the attempt will be
+ * counted later. If another item was the only one in flight until now, its attempt becomes
+ * unconfirmed, because a crash could now be the fault of either item. */
 void mpq_attempts_defer(struct mpq_consumer *consumer);
 
 /* Undoes mpq_attempts_increment() in the entry. The caller must then call mpq_entry_store(). */
 void mpq_attempts_refund(struct mpq_entry *entry);
 
-/* Confirms the attempts of the items in flight when the consumer closes, so that the next consumer
- * does not treat the close as a crash. Does nothing after mpq_consumer_set_failed(). The function
- * skips deliveries that were not counted. It also does not confirm an item's last allowed attempt,
- * so that no item is dead-lettered for a failure that another item may have caused. */
+/* Called when the consumer closes. Confirms the attempts of the items in flight, so that the next
+ * consumer does not treat the close as a crash. Does nothing after mpq_consumer_set_failed().
+ *
+ * Two kinds of delivery are left unchanged: one that was not counted as an attempt, and an item's
+ * last allowed attempt. Confirming a last attempt would make the item a dead letter, although
+ * another item may have caused the close. */
 void mpq_attempts_confirm_on_close(struct mpq_consumer *consumer);
 
-/* Stores the entry's attempts and due time for the next consumer. A mark is used if the entry
- * already has one, is delayed or has had more than one attempt. Otherwise, or if the mark cannot be
- * created, only the attempts are stored, in the attempts table. */
+/* Stores the entry's attempts and due time where the next consumer will find them. They go in the
+ * frame's mark if the entry already has a mark, is delayed or has had more than one attempt. In all
+ * other cases, and if the mark cannot be created, the attempts go in the control file's attempts
+ * table, which has no room for a due time. */
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
 /* Like mpq_entry_store(), but always uses a mark. Can fail only if the entry has no mark yet. */

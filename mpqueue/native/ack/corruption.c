@@ -71,8 +71,8 @@ void mpq_segment_set_corrupt(struct mpq_queue *queue, uint64_t generation)
         atomic_fetch_or(&entry->bytes, MPQ_RING_CORRUPT);
 }
 
-/* Counts the sequence numbers in [first, upto) that no item received, because the numbering jumped
- * past them when the current epoch began. */
+/* Returns how many sequence numbers in [first, upto) were never assigned to an item. Such numbers
+ * exist because the numbering can jump forward when a new epoch begins. */
 static uint64_t count_unissued(const struct mpq_queue *queue, uint64_t first, uint64_t upto)
 {
     const uint64_t from = mpq_max64(first, mpq_load(queue->control->epoch_previous_seq));
@@ -141,7 +141,9 @@ static mpq_status record_loss(struct mpq_consumer *consumer, uint64_t first, uin
         consumer->record.totals.lost_items += beyond;
         entry->state = MPQ_ENTRY_RESOLVED;
         consumer->read_seq = next_seq;
-        if (seq < next_seq) /* The window is otherwise empty, so skip to the end of the range. */
+        /* The lost range extends beyond the ack window, and every item in the window is now
+         * resolved. Move the window to the end of the range. */
+        if (seq < next_seq)
             consumer->record.window_start = next_seq - 1;
     }
     consumer->read_position = to;

@@ -283,8 +283,8 @@ static mpq_status write_slot(struct mpq_consumer *consumer, struct mpq_error *er
     const int slot = consumer->cursor_next;
     /* If items were moved to the tail since the last write, flush their copies first. Otherwise the
      * ack of an original could reach the disk before its copy, and a power cut would lose the item.
-     * Only a move under the durability policy `none` leaves its copy unflushed. Flush under every
-     * policy anyway, because the policy may have changed since the move. */
+     * Only moves under the durability policy `none` need this flush. The current policy is not
+     * checked, because it may have changed since the move. */
     if (head->moved_items != consumer->moves_flushed &&
         (status = mpq_flush_now(queue, error)) != MPQ_OK)
         return keep_dirty(consumer, status);
@@ -366,7 +366,8 @@ mpq_status mpq_cursor_sync_on_close(struct mpq_consumer *consumer, struct mpq_er
     mpq_status status = mpq_consumer_sync(consumer, error);
     const uint64_t older_position =
         mpq_min64(consumer->slot_position[0], consumer->slot_position[1]);
-    /* Write the other slot too if that may allow a segment to be reclaimed. */
+    /* A segment can be reclaimed only when both slots show that it is resolved. Write the older
+     * slot too if it is behind in a way that could prevent that. */
     if (status == MPQ_OK &&
         (MPQ_POSITION_GEN(consumer->record.window_position) > MPQ_POSITION_GEN(older_position) ||
          consumer->slot_committed_mark_number[0] != consumer->slot_committed_mark_number[1]))
@@ -537,9 +538,9 @@ void mpq_cursor_writer_start(struct mpq_consumer *consumer)
 {
     mpq_mutex_lock(&consumer->mutex);
     request_work(consumer, false);
-    /* Under the policy `interval`, the thread flushes the items of a producer that was killed right
-     * after its put. Nothing tells the consumer when that happens, so start the thread in
-     * advance. */
+    /* Under the policy `interval`, always start the writer thread. If a producer is killed right
+     * after a put, this thread has to flush the item. It cannot be started on demand for that,
+     * because the consumer is not told when a producer dies. */
     if (mpq_load(consumer->queue->control->durability) == MPQ_DURABILITY_INTERVAL &&
         !consumer->writer_stop)
         run_writer(consumer);

@@ -32,8 +32,8 @@ struct mpq_entry {
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 
-/* Returns true if the entry is unresolved. If `active` is true, the entry must also not be
- * delayed. */
+/* Returns true if the entry is unresolved. If `active` is true, returns false for a delayed entry
+ * as well. */
 static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
 {
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);

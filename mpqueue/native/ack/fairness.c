@@ -1,32 +1,38 @@
 /* fairness.c - Keep items that fail repeatedly from starving the other items.
  *
- * Ready items are normally delivered in seq order, so a retry goes before every newer item. Backoff
- * alone does not prevent starvation. If a dozen items each fail slowly, the first can be due again
- * before the last has failed. An item that crashes the consumer is never nacked, so it gets no
- * backoff. A repeated failure is an item that has failed at least twice. When its delay or lease
- * ends, or a new consumer finds it, it gets a rank in consumer->ready that is higher than any seq.
- * An item keeps its normal rank in three cases: it has reached max_attempts, it was nacked without
- * a delay, or it was in flight during a crash while max_attempts is set.
+ * Ready items are normally delivered in seq order, so a retry goes before every newer item. Retries
+ * could therefore take all of the consumer's time, even with backoff. For example, if a dozen items
+ * each fail slowly, the first can be due again before the last has failed. And an item that crashes
+ * the consumer is never nacked, so it gets no backoff at all.
  *
- * I1. After the second or a later failure of an item, up to OTHERS_PER_FAILURE unread items are
- *     delivered before the next repeated failure. This also holds if the consumer is restarted in
- *     between.
- * I2. Without max_attempts, a repeated failure that was in flight when the previous consumer
- *     crashed goes last. All items that are unread when the new consumer finds it are delivered
+ * To prevent this, an item that has failed at least twice (a repeated failure) is placed behind the
+ * other ready items: its rank in consumer->ready is higher than any seq. It gets that rank when its
+ * delay or lease ends, or when a new consumer finds it. It keeps its normal rank in three cases:
+ * - It has reached max_attempts.
+ * - It was nacked without a delay.
+ * - It was in flight during a crash, and max_attempts is set.
+ *
+ * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
+ *     items are delivered before any repeated failure is retried. This also holds if the consumer
+ *     is restarted in between.
+ * I2. If max_attempts is not set, a repeated failure that was in flight when the previous consumer
+ *     crashed waits longer. All items that are unread when the new consumer finds it are delivered
  *     first.
  * I3. Repeated failures do not starve each other. Retries are delivered in the order in which they
- *     became due, and items that crashed the consumer in the order of their attempts.
- * I4. None of this applies to an ordered consumer, or if the queue has no backoff. */
+ *     became due. Among items that were in flight during a crash, those with fewer attempts go
+ *     first.
+ * I4. None of this applies after mpq_keep_order(), or if the queue has no backoff. */
 #include "ack/fairness.h"
 
 #include "log/frame.h"
 #include "ack/attempts.h"
 
-/* The number of items that go before a repeated failure. The value assumes that this many fast
- * items take about as long as one slow failure, so they delay the retry only briefly. */
+/* The number of unread items that may be delivered before a repeated failure is retried. The value
+ * assumes that processing this many ordinary items takes about as long as one slow failure, so the
+ * retry is not delayed for long. */
 #define OTHERS_PER_FAILURE 1000u
-/* A rank in the range MPQ_RANK_CRASHED or MPQ_RANK_OVERDUE ends with the low bits of the item's
- * seq, which make it unique. These constants give the number of those bits. */
+/* The ranks in the ranges MPQ_RANK_CRASHED and MPQ_RANK_OVERDUE must be unique, so their lowest
+ * bits are copied from the item's seq. These constants are the number of copied bits. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
 
@@ -75,8 +81,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* An item without attempts left keeps its normal rank, so that it is dead-lettered or isolated
-     * without further waiting. */
+    /* An item that has reached max_attempts keeps its normal rank, so that it is dead-lettered or
+     * isolated without first waiting behind other items. */
     if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;

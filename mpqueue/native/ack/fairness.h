@@ -13,8 +13,9 @@
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
 
-/* Returns the rank for a ready item that failed repeatedly under previous consumers, and lets
- * unread items go before it. Returns 0 if the item should be delivered in its normal order. */
+/* Called for a ready item that previous consumers left. If it is a repeated failure, returns a rank
+ * that places it behind the other ready items, and arranges for unread items to be delivered before
+ * it. Returns 0 if the item should be delivered in its normal order. */
 uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_scan_result *item);
 
 /* Called when an item's delay or lease has ended. If the item is a repeated failure with attempts
@@ -22,8 +23,8 @@ uint64_t mpq_fairness_inherit(struct mpq_consumer *consumer, const struct mpq_sc
  * means that the item is delivered in its normal order. */
 uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
-/* Called after a failed attempt. If the item is a repeated failure, lets a limited number of unread
- * items go before the next repeated failure. Otherwise does nothing. */
+/* Called after a failed attempt. If the item has now failed at least twice, arranges for a limited
+ * number of unread items to be delivered before any repeated failure is retried. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);
 
 /* Returns true if the next unread item should be delivered before the ready item whose rank is

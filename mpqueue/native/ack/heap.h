@@ -24,8 +24,8 @@ void mpq_heap_set(struct mpq_heap *heap, struct mpq_entry *entry, uint64_t rank)
 void mpq_heap_remove(struct mpq_heap *heap, struct mpq_entry *entry);
 void mpq_heap_free(mpq_io *io, struct mpq_heap *heap);
 
-/* Returns the entry with the lowest rank that is at least `rank`, or NULL. The time is proportional
- * to the number of lower ranks. */
+/* Returns the lowest-ranked entry among those whose rank is at least `rank`, or NULL. The search
+ * takes time proportional to the number of entries with a rank below `rank`. */
 struct mpq_entry *mpq_heap_search(const struct mpq_heap *heap, uint64_t rank);
 
 /* Returns the lowest rank, or UINT64_MAX if the heap is empty. */

@@ -31,11 +31,13 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
-/* The mapped pages of the detached segments are released after this many accesses. The kernel maps
- * up to 64 KiB on a page fault, so accesses to small items add at most 64 MiB to the resident
- * set. */
+/* After this many accesses to detached segments, their pages are removed from the process's
+ * resident set. One page fault maps up to 64 KiB, so reading small items from those segments adds
+ * at most 64 MiB to the resident set. */
 #define READS_MAX 1024u
-#define DISK_MARGIN 3u /* segments that producers and compaction may need at any time */
+/* The disk counts as nearly full unless it has room for this many extra segments, which producers
+ * and compaction may need at any time. See mpq_held_check_disk(). */
+#define DISK_MARGIN 3u
 #define HOST_PAGE_MAX 65536u /* msync needs alignment to the host's page size */
 
 /* ---- segments */
@@ -85,7 +87,9 @@ struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uin
     struct mpq_segment *mapping = mpq_segment_acquire(consumer->queue, generation, error);
     if (mapping == NULL && error->status != MPQ_CORRUPT)
         return NULL;
-    if (mapping != NULL) /* Cache the epoch now, because reclamation rewrites the roll record. */
+    /* Read the segment's epoch from its roll record now, which caches it. A later read could
+     * overlap with reclamation, which rewrites that record. */
+    if (mapping != NULL)
         (void)mpq_segment_epoch(consumer->queue, mapping);
     const uint32_t index = index_of_generation(held, generation);
     segment += index;
@@ -117,8 +121,9 @@ bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
         segment->holes < (consumer->held.disk_short ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE))
         return true;
     const uint32_t limit = mpq_load(queue->control->max_segments) - 1;
-    /* Compaction can free a segment that holds only delayed items, so such a segment is trimmed
-     * later: when three quarters of the allowed segments are detached, instead of one quarter. */
+    /* Normally, trimming starts when the detached segments use one quarter of max_segments. If all
+     * of this segment's held items are delayed, wait until three quarters, because compaction may
+     * free the whole segment before then. */
     const uint32_t quarters = segment->active != 0 ? 1 : 3;
     return (consumer->held.disk_short || 4 * consumer->held.detached >= quarters * limit) &&
            2 * mpq_held_weight(segment) <= mpq_detached_bytes(queue, segment->trimmed_bytes);
@@ -234,9 +239,10 @@ mpq_status mpq_held_sync(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Producers also write marks, for delayed puts, so include those in the flush. If such a put
-     * was never finished, its frames have become gaps in memory, but the disk may still show them
-     * as held items. */
+    /* The log must also be flushed past the delayed puts below the window start, because producers
+     * store those frames with a mark that says "held". If such a put was never finished, its frames
+     * have since become gaps. Without a flush, they could reappear as held items after a power
+     * cut. */
     const uint64_t puts_end =
         mpq_min64(mpq_load(queue->control->delayed_end), consumer->record.window_position);
     const bool unflushed =
@@ -429,8 +435,9 @@ struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank)
     const struct mpq_heap *ready = &consumer->ready;
     if (rank <= mpq_heap_min(ready) || rank <= consumer->copies.last_rank || rank > MPQ_SEQ_MAX)
         return mpq_heap_search(ready, rank);
-    /* In this range of ranks, an entry's rank equals its seq. Search by seq instead of searching
-     * the heap, which would visit every entry with a lower rank. */
+    /* From `rank` up to MPQ_SEQ_MAX, every ready entry's rank equals its seq, so the entries can be
+     * searched by seq. That is faster than searching the heap, which would visit every entry with a
+     * lower rank. */
     struct mpq_entry *entry = mpq_entry_next(consumer, rank, true);
     while (entry != NULL &&
            (entry->state != MPQ_ENTRY_READY || mpq_heap_rank(ready, entry) < rank ||

@@ -6,8 +6,8 @@
 #include "include/mpq.h"
 #include "ack/entry.h"
 
-/* Which resolved frames of a segment have had their disk blocks released (see trim.c): none, only
- * the large series of consecutive resolved frames, or all series. */
+/* How much of a segment has been trimmed (see trim.c). A series of consecutive resolved frames can
+ * become a hole. The values mean that no series, only the large ones, or all of them are holes. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
 struct mpq_held_segment { /* the record of a segment whose frames may have marks */
@@ -24,7 +24,9 @@ struct mpq_held_segment { /* the record of a segment whose frames may have marks
     uint64_t dirty_from, dirty_to; /* the byte range that contains the unsynced marks, or 0 and 0 */
     uint64_t last_mark_number; /* the highest mark number in this segment */
     uint64_t freed_at; /* start of the `retain` period in ns since 1970, or 0 if not started */
-    uint64_t trimmed_bytes; /* bytes counted toward max_segments, or 0 if not trimmed; see trim.c */
+    /* The size with which a trimmed segment counts toward max_segments, or 0 if the segment is not
+     * trimmed. See trim.c. */
+    uint64_t trimmed_bytes;
     enum mpq_holes holes;
     bool touched; /* Pages of `mapping` may have been added to the resident set. */
 };
@@ -38,7 +40,9 @@ struct mpq_held {
     uint32_t reads; /* uses of the mappings since their pages were last released */
     uint32_t detached; /* the number of detached segments, including trimmed ones */
     bool disk_short; /* See mpq_held_check_disk(). */
-    bool emptied; /* A segment below the ack window can be freed or trimmed. */
+    /* Set when a segment below the ack window can be freed or trimmed, so that the cursor writer
+     * thread runs reclamation. */
+    bool emptied;
     bool unfreed; /* A detached segment still has to be freed or trimmed. */
 };
 
@@ -49,10 +53,12 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
     return segment->bytes + (uint64_t)segment->items * 64;
 }
 
-/* Returns true if this detached segment should be trimmed. That is the case if it is at most half
- * full, and either the disk is nearly full or too many segments are detached. It is also the case
- * if an earlier trim left blocks that should now be released. Returns false for a segment that is
- * not detached, has no held items or has no mapping. */
+/* Returns true if a detached segment should be trimmed, which is so in two cases:
+ * - Its held items fill at most half of it, and space is short. Space is short if the disk is
+ *   nearly full or too many segments are detached.
+ * - It was trimmed before, but that trim did not release all the blocks that should be released
+ *   now.
+ * Returns false for a segment that is not detached, has no held items or has no mapping. */
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
@@ -105,9 +111,9 @@ struct mpq_entry *mpq_held_find(struct mpq_consumer *consumer, uint64_t seq);
  * the ack window, or NULL. If `active` is true, delayed entries are skipped. */
 struct mpq_entry *mpq_entry_next(struct mpq_consumer *consumer, uint64_t seq, bool active);
 
-/* Returns the ready entry with the lowest rank that is at least `rank`, or NULL. If `rank` is at
- * most MPQ_SEQ_MAX, the search may miss repeated failures, whose ranks are higher than any seq (see
- * fairness.h). */
+/* Returns the lowest-ranked ready entry among those whose rank is at least `rank`, or NULL.
+ * Repeated failures have ranks above MPQ_SEQ_MAX (see fairness.h). To be sure of finding them, pass
+ * a `rank` that is above MPQ_SEQ_MAX too. */
 struct mpq_entry *mpq_ready_from(struct mpq_consumer *consumer, uint64_t rank);
 
 /* Makes all marks and their frames durable. The caller must not hold consumer->mutex. */

@@ -108,9 +108,11 @@ static void report_missing(struct mpq_consumer *consumer, uint64_t items)
     mpq_defer_error_locked(consumer, &error);
 }
 
-/* Syncs the segments in which the previous consumer may have stored delays for items in the ack
- * window, and poisons the queue if that fails. The next cursor write makes that consumer's acks
- * durable, so its delays must be durable by then too. The scan may find them too late for that. */
+/* Makes the retry delays that the previous consumer stored for items in the ack window durable, by
+ * syncing the segments that may contain them. Poisons the queue if a sync fails.
+ *
+ * The next cursor write makes that consumer's acks durable, and its delays must be durable by then
+ * too. This cannot be left to the scan, which may reach those items only after that write. */
 static void sync_window_delays(struct mpq_consumer *consumer)
 {
     struct mpq_queue *queue = consumer->queue;
@@ -155,8 +157,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
             break;
         }
         segment->trimmed_bytes = mpq_segment_trimmed_bytes(queue, generation);
-        /* Check that a trimmed file really has holes, and otherwise let it be trimmed again. A
-         * crash can interrupt trimming, and copying a file can fill its holes. */
+        /* A file that is recorded as trimmed may have no holes, because a crash interrupted the
+         * trimming or the file was copied. In that case, leave `holes` at MPQ_HOLES_NONE so that
+         * the file is trimmed again. */
         if (segment->trimmed_bytes != 0 && mpq_segment_is_sparse(queue, generation))
             segment->holes = MPQ_HOLES_LARGE;
         if (read_marks && segment->mapping != NULL) {
@@ -171,7 +174,9 @@ mpq_status mpq_held_load(struct mpq_consumer *consumer, struct mpq_error *error)
     consumer->held.emptied = consumer->held.unfreed;
     if (record->held_items < expected)
         report_missing(consumer, expected - record->held_items);
-    else /* Corruption can make a resolved item appear held. Count it as unresolved again. */
+    else
+        /* If more held items were found than expected, corruption has made resolved items appear
+         * held. They will be delivered again, so subtract them from the resolved total. */
         record->totals.resolved_items -=
             mpq_min64(record->held_items - expected, record->totals.resolved_items);
     if (record->held_items != expected)

@@ -35,14 +35,16 @@
 struct mpq_isolation { /* see retry/isolation.c */
     uint64_t seq; /* the suspect that was delivered most recently, or 0 */
     uint64_t until_ns; /* the time at which a suspect stops blocking other items */
-    /* Until this time, an item that was in flight during a crash is not delivered alongside the
-     * suspect. */
+    /* Until this time, items that were in flight during a crash must wait while the suspect is in
+     * flight. */
     uint64_t exclusion_end_ns;
     uint64_t wait_end_ns; /* when suspects stop waiting for the items in flight, or 0 */
-    /* The oldest delivery that was still in flight at wait_end_ns. Both are 0 if there has been
-     * none. */
+    /* Identifies the "long job": the oldest delivery that was still in flight at wait_end_ns.
+     * Suspects do not wait for it again. Both fields are 0 if there has been no such delivery. */
     uint64_t long_job_seq, long_job_token;
-    uint64_t turn_began_ns; /* when the suspects' current turn to be delivered began, or 0 */
+    /* Suspects and unread items take turns at being delivered. This is when the suspects' current
+     * turn began, or 0. */
+    uint64_t turn_began_ns;
     uint64_t next_turn_ns; /* Until this time, unread items go before suspects. */
     uint16_t attempts; /* the attempts that the suspect `seq` had before its delivery */
     bool waiting; /* A suspect is waiting for the items in flight to finish. */
@@ -58,7 +60,9 @@ struct mpq_copies { /* the copies that compaction made; see consumer/copies.c */
 struct mpq_fairness { /* see fairness.c */
     uint64_t others_end; /* Unread items below this seq are delivered before repeated failures. */
     uint64_t retries; /* the number of ranks that have been given to retries */
-    uint64_t pass_end; /* The latest drain() delivers only items whose rank is below this one. */
+    /* The first rank that no retry had when the latest drain() began. That drain() delivers only
+     * lower ranks, so it does not return retries that became ready after it began. */
+    uint64_t pass_end;
 };
 
 struct mpq_consumer {
@@ -81,8 +85,8 @@ struct mpq_consumer {
     struct mpq_heap ready; /* the entries in state MPQ_ENTRY_READY; see fairness.h for the ranks */
     struct mpq_heap leases; /* the in-flight entries that have a lease, by expiry */
     struct mpq_heap delays; /* the entries in state MPQ_ENTRY_DELAYED, by deadline */
-    /* The latest deadline of several leases that expired together. If a lease's deadline is at most
-     * this value, its item is not blamed for the expiry. See retry/lease.c. */
+    /* Set when several leases expire together, to the latest of their deadlines. The expiry of a
+     * lease whose deadline is at most this value counts as a shared failure. See retry/lease.c. */
     uint64_t shared_expiry;
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
@@ -103,9 +107,9 @@ struct mpq_consumer {
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */
     bool compacting; /* A thread is moving items out of a half-empty segment. */
-    /* The number of items that compaction has moved since the last delivery, counting every batch
-     * of moves at its maximum size. A reserve stops compacting once this reaches the number of
-     * items that its caller requested. */
+    /* The number of items that compaction has moved since the last delivery. Each batch of moves
+     * counts as BATCH_ITEMS, even if it was smaller. A reserve that requests n items stops
+     * compacting and delivers once this count reaches n. */
     uint64_t compacted;
     uint64_t in_flight; /* entries in state MPQ_ENTRY_IN_FLIGHT */
     uint64_t acked_up_to; /* highest seq passed to mpq_ack_up_to() */
@@ -122,7 +126,9 @@ struct mpq_consumer {
     /* The read position at which a waiting reserve found a frame that a live producer had claimed
      * but not yet published, or 0. */
     uint64_t claimed_at;
-    uint32_t idle_waits; /* consecutive waits during which unread frames stayed unreadable */
+    /* The number of consecutive waits after which the log had unread frames, but the consumer still
+     * could not read them, for example because they were not flushed yet. */
+    uint32_t idle_waits;
     bool peeking; /* A peek is in progress, so corruption must not be recorded as a loss. */
     bool has_pending_error; /* The next reserve must report pending_error. */
     struct mpq_error pending_error;
@@ -130,8 +136,9 @@ struct mpq_consumer {
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
     _Atomic uint32_t waiting_threads;
     _Atomic bool has_poller;
-    /* A waiting thread may only look at an item instead of taking it, so a put must wake all
-     * threads. Set by mpq_consumer_peek() or the notification thread, and never cleared. */
+    /* True if some waiting thread might leave an item in the queue after it is woken. A put must
+     * then wake all waiting threads instead of one. Set by mpq_consumer_peek() and the notification
+     * thread, and never cleared. */
     _Atomic bool has_observers;
 
     /* ---- state of the cursor file */

@@ -28,10 +28,12 @@
 #include "ack/inflight.h"
 #include "ack/trim.h"
 
-/* Returns true if the file of a segment can be kept for reuse without exceeding keep_segments or
- * max_segments. `live` includes that segment and one preallocated segment. Returns false if the
- * segment is too far below the ring for producers to find it. Also returns false if the handle has
- * `weak_lock` set, because such a handle never reuses files. */
+/* Returns true if the file of a freed segment may be kept for reuse instead of being deleted. All
+ * of these conditions must hold:
+ * - The segment is close enough to the start of the ring for producers to find its file.
+ * - Keeping the file exceeds neither keep_segments nor max_segments. (`live`, the number of
+ *   segments in use, includes this segment and one preallocated segment.)
+ * - The handle does not have `weak_lock` set. Such a handle never reuses files. */
 static bool may_keep(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_control *control = queue->control;
@@ -54,9 +56,10 @@ static bool is_reusable(struct mpq_queue *queue, uint64_t generation)
         return true;
     if (mpq_load(control->durability) != MPQ_DURABILITY_NONE)
         return false;
-    /* The file's large folios (multi-page units of the page cache) keep it slow to flush after it
-     * is reused under a new generation number. Raise large_body_generation to include that number,
-     * in case the policy changes before then. */
+    /* The file stays slow to flush after it is reused, because the page cache keeps its large
+     * folios (multi-page units). That matters if the policy later changes from `none`. Raise
+     * large_body_generation to cover the generation that the file will get, so that the check above
+     * still recognizes the file then. */
     mpq_atomic_max(&control->large_body_generation, MPQ_POSITION_GEN(mpq_tail_position(control)) +
                                                         mpq_load(control->keep_segments) + 1);
     return true;
@@ -71,9 +74,10 @@ static bool free_segment(struct mpq_queue *queue, uint64_t generation, bool *kep
     *kept = known && bytes == queue->segment_size && may_keep(queue, generation) &&
             is_reusable(queue, generation);
     if (*kept) {
-        /* The `detached` flag tells recovery that the segments after this kept file may have been
-         * reclaimed. It need not be synced. If a power cut loses both the flag and the cursor,
-         * recovery wrongly reports those segments as lost, but no item is lost. */
+        /* The file stays on disk, while later segments may be deleted. Set its `detached` flag,
+         * which tells recovery that those segments were reclaimed and not lost. The flag is not
+         * synced. If a power cut loses both the flag and the cursor, the only harm is that recovery
+         * reports a loss that did not happen. */
         mpq_guarded_lock(queue);
         (void)mpq_roll_set_detached(queue, mpq_segment_map(queue, generation, NULL));
         mpq_guarded_unlock(queue);
@@ -124,9 +128,10 @@ static bool may_retain(struct mpq_queue *queue)
     if (mpq_load(control->retain_ns) == 0)
         return false;
     uint64_t needed = MPQ_POSITION_GEN(mpq_tail_position(control)) + 2;
-    /* If a producer is waiting for space, its item may be too large for the segments that are
-     * already prepared, so require room for one beyond them. The limits `capacity` and `max_bytes`
-     * do not matter here, because acked items do not count toward them. */
+    /* Require room for the next segments that producers will need. If a producer is waiting for
+     * space, its item may be too large for the segments that are already prepared, so require room
+     * for one more segment after those. The limits `capacity` and `max_bytes` are not checked,
+     * because acked items do not count toward them. */
     while (mpq_load(control->space_waiting) != 0 && mpq_ring_ready(queue, needed))
         needed++;
     return mpq_ring_has_space(queue, needed);

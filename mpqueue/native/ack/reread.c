@@ -63,8 +63,8 @@ void mpq_item_from_frame(struct mpq_consumer *consumer, const struct mpq_scan_re
     } else {
         item->segment = out->segment;
         mpq_segment_retain(out->segment);
-        /* Callers expect the items in the buffer to come first in a batch, so once an item does not
-         * fit, no later item may be copied. */
+        /* In a batch, callers expect all items that were copied to the buffer to precede those that
+         * were not. This item was not copied, so mark the buffer as full. */
         if (buffer != NULL)
             buffer->bytes = 0;
     }

@@ -42,10 +42,12 @@ bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mp
 
 /* ---- the wall clock */
 
-/* Returns the amount by which wall_offset must change, or 0 if the wall clock was not changed. The
- * monotonic clock is read on both sides of the wall clock, so that preemption is not mistaken for a
- * change. Any remaining error makes the new offset too low, which ends a delay slightly late but
- * never early. */
+/* Detects whether the wall clock was set. Returns the amount to add to wall_offset, or 0 if the
+ * clock was not set.
+ *
+ * The monotonic clock is read before and after the wall clock, so that a pause between the reads is
+ * not mistaken for a change. Such a pause can only make the result too low. A delay may therefore
+ * end slightly late, but never early. */
 static int64_t clock_step(const struct mpq_consumer *consumer)
 {
     mpq_io *io = consumer->queue->io;
@@ -64,8 +66,9 @@ bool mpq_deadline_due(const struct mpq_consumer *consumer)
 static uint64_t deadline_of(const struct mpq_consumer *consumer, uint64_t due, uint64_t enqueued_at)
 {
     const uint64_t now = mpq_now(consumer), wall = now + consumer->wall_offset;
-    /* If the clock was set back to before the put, measure from the time of the put, so that the
-     * remaining delay never exceeds the requested delay. */
+    /* The remaining delay is normally the due time minus the current time. If the clock was set
+     * back to before the put, that would exceed the requested delay, so subtract the time of the
+     * put instead. */
     const uint64_t from = enqueued_at > wall + 2 * MPQ_MS ? enqueued_at : wall;
     return due > from ? now + mpq_min64(due - from, DELAY_MAX_NS)
                       : now - mpq_min64(from - due, now);

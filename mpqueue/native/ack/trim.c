@@ -1,9 +1,9 @@
 /* trim.c - Release the disk space of the resolved frames in a detached segment.
  *
- * Compaction cannot move an item in flight, needs free disk space, and can fall behind. Trimming
- * has none of these limits: each large enough series of resolved frames becomes a hole, and only
- * the held items count toward max_segments from then on. The state word of a hole's first frame
- * gives the hole's size.
+ * Compaction also frees such space, but it cannot move an item in flight, needs free disk space,
+ * and can fall behind. Trimming has none of these limits. It turns each large enough series of
+ * resolved frames into a hole in the file. From then on, only the size of the held items counts
+ * toward max_segments. The state word of a hole's first frame gives the hole's size.
  *
  * I1. A frame becomes part of a hole only if both cursor slots show that it is resolved.
  * I2. The state word of a hole is durable before its blocks are released, so no reader mistakes the
@@ -12,8 +12,8 @@
  *     In the meantime, the segment counts toward max_segments as before, and each reclamation tries
  *     again. A corrupt segment gets no holes either, but counts as trimmed.
  * I4. Trimming first stores trimmed_bytes in the roll record, and then checks that no backup has
- *     locked the file (MPQ_BYTE_VIEWS). A backup that locks the file after that check can therefore
- *     tell that the segment was trimmed. */
+ *     locked the file (MPQ_BYTE_VIEWS). So either trimming sees the backup's lock and makes no
+ *     holes, or the backup sees trimmed_bytes and knows that the segment may have holes. */
 #include "ack/trim.h"
 
 #include <errno.h>
@@ -26,7 +26,9 @@
 #include "log/segment.h"
 #include "producer/dedup_file.h"
 
-#define HOLES_MAX 64u /* limits the system calls per segment, unless the disk is nearly full */
+/* A hole must span at least segment_size / HOLES_MAX bytes, which limits the system calls per
+ * segment. Smaller holes are made only if the disk is nearly full. */
+#define HOLES_MAX 64u
 
 struct trim {
     struct mpq_queue *queue;

@@ -16,8 +16,10 @@
 #include "log/segment.h"
 #include "ack/inflight.h"
 
-/* Returns true if slow items may be keeping the segments before `generation` on disk, and either
- * the disk is nearly full or those segments use a quarter of max_segments. */
+/* Returns true if bodies in segment `generation` should be copied instead of viewed (see I2). That
+ * requires two conditions. First, unfinished items may be keeping earlier segments on disk. Second,
+ * either the disk is nearly full, or the earlier segments use at least a quarter of
+ * max_segments. */
 static bool space_is_short(const struct mpq_consumer *consumer, uint64_t generation)
 {
     const struct mpq_control *control = consumer->queue->control;

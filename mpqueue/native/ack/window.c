@@ -31,10 +31,13 @@ struct mpq_entry *mpq_window_append(struct mpq_consumer *consumer,
     return entry;
 }
 
-/* Returns true if the entry should be held so that later segments can be reclaimed. There are two
- * conditions. First, the read position is at least two segments ahead of the entry, or one segment
- * if the queue has reached max_segments. Second, the items in flight fill at most half of that many
- * segments, because holding a large batch would free nothing. */
+/* Returns true if the entry should become held, so that the segments after it can be reclaimed.
+ * Both of these conditions must hold:
+ * - The scan is at least two segments ahead of the entry. One segment is enough if the queue has
+ *   reached max_segments.
+ * - The items in flight fill at most half of the segments that the scan is ahead by. Otherwise
+ *   those segments consist mostly of items in flight, as with a large batch, and could not be
+ *   reclaimed anyway. */
 static bool pins_segments(const struct mpq_consumer *consumer, const struct mpq_entry *entry)
 {
     const uint64_t generation = MPQ_POSITION_GEN(consumer->read_position);

@@ -65,7 +65,8 @@ int mpq_descriptor_reopen(mpq_io *io, struct mpq_descriptor *descriptor, int dir
     }
     const bool same_number = fd == current;
     (void)io->tag(io, fd, descriptor->tag);
-    /* Keep fd open if it has the number that is already stored, because other threads may have
+    /* Normally, store fd unless another thread has reopened the file first, and close fd in that
+     * case. If fd happens to equal the stored number, it must not be closed: other threads may have
      * started using it as soon as it was tagged. */
     if (same_number || atomic_compare_exchange_strong(&descriptor->number, &current, fd))
         return fd;

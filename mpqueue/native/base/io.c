@@ -41,7 +41,9 @@ static int reserve_standard_streams(void)
             fd = open("/", O_PATH | O_CLOEXEC);
         if (fd < 0)
             return -1;
-        if (fd > STDERR_FILENO) /* Another thread has already filled the standard descriptor. */
+        /* open() returned a higher number, so another thread has opened something on the closed
+         * standard descriptor in the meantime. */
+        if (fd > STDERR_FILENO)
             close(fd);
     }
     return 0;
@@ -57,10 +59,10 @@ static void inherit_owner(int fd, int dirfd, bool inside_queue)
     if (!inside_queue || fstatat(dirfd, "meta", &model, AT_SYMLINK_NOFOLLOW) != 0) {
         if (fstat(dirfd, &model) != 0)
             return;
-        /* Use the directory's group only if that group is likely to share the queue. Sharing is
-         * unlikely if the directory is world-writable, like /tmp, or if it is the queue's parent
-         * and the group cannot write to it. Root always copies the owner and group from another
-         * user's directory. */
+        /* Copy the directory's group only if its members probably use the queue. Assume that they
+         * do not if the directory is world-writable, like /tmp, or if it is the queue's parent
+         * directory and the group cannot write to it. As an exception, root always copies the owner
+         * and group of a directory that belongs to another user. */
         const bool shared =
             (model.st_mode & S_IWOTH) == 0 && (inside_queue || (model.st_mode & S_IWGRP) != 0);
         if (!shared && !(root && model.st_uid != 0))
@@ -194,8 +196,9 @@ static int set_directory_access(mpq_io *io, int dirfd, const char *name, mode_t 
     const int parent = sys_open(io, fd, "..", O_PATH | O_DIRECTORY, 0);
     struct stat now;
     int rc = -1;
-    /* Change the owner and mode only if the directory is empty. The parent's owner could have
-     * renamed another directory to this name, and root must not grant access to its contents. */
+    /* Change the owner and mode only if the directory is empty, as a new one must be. The owner of
+     * the parent directory could have swapped in another directory under this name. A process that
+     * runs as root would then give that user access to the other directory's files. */
     if (parent >= 0 && sys_list(io, fd, stop_at_first, NULL) == 0 && fstat(fd, &now) == 0) {
         inherit_owner(fd, parent, dirfd != AT_FDCWD);
         rc = dirfd == AT_FDCWD ? 0 : fchmod(fd, mode | (now.st_mode & S_ISGID));

@@ -17,9 +17,10 @@
 /* Marks a parameter that a callback must accept but does not need. */
 #define MPQ_UNUSED __attribute__((unused))
 
-/* Marks a function that dirties pages by ORing zero into words that other threads may be using.
- * That changes no data, so GCC's ThreadSanitizer must not record it. A suppression is not enough,
- * because it applies only while the sanitizer still remembers the stack of the access. */
+/* Excludes a function from GCC's ThreadSanitizer. It is for functions that dirty pages by ORing
+ * zero into words that other threads may be using. That changes no data, but would be reported as a
+ * race. A suppression file cannot reliably hide the report, because it matches by stack trace, and
+ * the sanitizer discards the stack traces of old accesses. */
 #ifdef __SANITIZE_THREAD__
 #define MPQ_ONLY_TOUCHES __attribute__((no_sanitize_thread, noinline))
 #else

@@ -1,12 +1,14 @@
 /* copies.c - Keep the delivery order of the delayed items that compaction copied to the tail.
  *
- * The ready heap orders a copy by the seq of its original, but a copy enters the heap only when the
- * scan reaches it. The scan therefore runs ahead when the order depends on an unread copy.
+ * A copy must be delivered in the place of its original, so its rank in the ready heap is the
+ * original's seq. However, the copy is near the tail, and enters the heap only when the scan
+ * reaches it. Therefore, if an unread copy might have to be delivered before the next item, the
+ * consumer first scans ahead until it has read all copies.
  *
  * I1. The position and the due time of every unread copy are within the bounds in consumer->copies.
- * I2. Acking the original of a copy overwrites the due time in the original's mark. If a crash
- *     undoes that ack, the original takes its due time and attempts from the copy, which was made
- *     durable first. */
+ * I2. Compaction makes a copy durable and then acks the original, which erases the due time in the
+ *     original's mark. If a crash undoes that ack, the original would be delivered too early. The
+ *     next consumer therefore restores its due time and attempts from the copy. */
 #include "consumer/copies.h"
 
 #include <stdlib.h>
@@ -22,8 +24,8 @@
 bool mpq_copies_may_tie(const struct mpq_consumer *consumer, const struct mpq_scan_result *item)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Only items that were put with a delay can share a due time, because each nack computes a
-     * separate due time. */
+    /* An item that has had an attempt, or was put without a delay, cannot have the same due time as
+     * a copy. Its due time, if any, comes from a nack, and each nack computes a different one. */
     if (item->attempts != 0 || (item->frame.header.flags & MPQ_FLAG_DELAYED) == 0)
         return false;
     const uint64_t due = mpq_frame_due(item->segment, item->offset, &item->frame.header);
@@ -131,8 +133,8 @@ static int compare(const void *left, const void *right)
     return (a->original_seq > b->original_seq) - (a->original_seq < b->original_seq);
 }
 
-/* Gives each ready item that has a delayed copy the deadline of that copy, and the higher of their
- * attempt counts. Returns false if out of memory. */
+/* Delays each ready item of which a delayed copy exists, until the copy's deadline. Also raises the
+ * item's attempt count to that of the copy. Returns false if out of memory. */
 static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies *copies)
 {
     qsort(copies->list, copies->count, sizeof *copies->list, compare);
@@ -158,9 +160,9 @@ static bool delay_originals(struct mpq_consumer *consumer, struct delayed_copies
 mpq_status mpq_copies_load(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    /* Skip the search if no item was ever moved and none is held. Testing moved_items alone would
-     * miss copies, because a power cut can reset it to 0. In that case their originals are still
-     * held, which the second test detects. */
+    /* There can be no copies if no item was ever moved and none is held. Both tests are needed,
+     * because a power cut can reset moved_items to 0 although copies exist. That power cut also
+     * undoes the acks of their originals, so held_items is then not 0. */
     if (mpq_load(consumer->queue->control->moved_items) == 0 && consumer->record.held_items == 0)
         return MPQ_OK;
     struct delayed_copies copies = {0};

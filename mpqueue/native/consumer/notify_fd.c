@@ -105,7 +105,8 @@ static mpq_status create_fd(struct mpq_consumer *consumer, struct mpq_error *err
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot create an eventfd for fileno()", queue->path);
     mpq_descriptor_adopt(io, &consumer->notify_file, fd);
-    /* The thread is already running if the application closed the previous eventfd by mistake. */
+    /* The thread is already running if this eventfd replaces one that the application closed by
+     * mistake. */
     if (consumer->notify_started) {
         signal_fd(consumer);
         return MPQ_OK;

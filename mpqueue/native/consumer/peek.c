@@ -130,8 +130,9 @@ mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns, struct mp
     *ns = 0;
     if (status == MPQ_OK)
         mpq_segment_release(item.segment);
-    /* Report a delay of 0, because the caller must reserve now so that the consumer can skip
-     * corruption, move items, or get past the put of a dead producer. */
+    /* These results mean that the next reserve has work to do: it must skip corruption, move items,
+     * or get past the put of a dead producer. Leave the delay at 0, so that the caller reserves
+     * right away. */
     if (status == MPQ_CORRUPT || status == MPQ_AGAIN)
         return MPQ_OK;
     if (status != MPQ_EMPTY)

@@ -69,8 +69,8 @@ static mpq_status read_ready(struct mpq_consumer *consumer, struct mpq_entry *en
     return mpq_entry_record_loss(consumer, entry, error);
 }
 
-/* Returns true if an unpublished or unflushed put has stopped the scan before the seq
- * range->end. */
+/* Returns true if the scan cannot reach the end of `range` yet, because it has stopped at a frame
+ * that is not published or not flushed. */
 static bool is_incomplete(const struct mpq_consumer *consumer, const struct mpq_range *range)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -182,9 +182,9 @@ static mpq_status next_with_attempts_left(struct mpq_consumer *consumer, struct 
     }
 }
 
-/* Returns true if compaction should run before `wanted` items are delivered. A request for more
- * items allows more compaction steps, so that compaction keeps up with a consumer that makes few
- * calls. */
+/* Returns true if compaction should move another batch before `wanted` items are delivered. Between
+ * deliveries, compaction may move about as many items as the caller requests. It therefore keeps up
+ * even with a consumer that reserves rarely, but in large batches. */
 static inline bool must_compact(const struct mpq_consumer *consumer, uint64_t wanted)
 {
     return consumer->compacted < wanted && mpq_compaction_due(consumer);

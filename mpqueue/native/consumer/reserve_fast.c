@@ -35,12 +35,12 @@ struct wanted {
     struct mpq_buffer *buffer; /* NULL to leave the bodies in the segment */
 };
 
-/* Returns true if the fast path can be used. The ready heap must be empty, no delayed item or dead
- * letter may be due, and no error may be pending. Leases must be off, and the handle must not be
- * shut down with `immediate`. The fast path does not track whether an item is in flight alone on
- * its last attempt (see ack/attempts.c), so consumer->alone must be 0 and max_attempts must not be
- * 1. The last scan must not have stopped at an unpublished frame, and consumer->idle_waits must be
- * 0. */
+/* Returns true if the fast path can be used, which requires all of these conditions:
+ * - The ready heap is empty, no delayed item or dead letter is due, and no error is pending.
+ * - Leases are off, and the handle was not shut down with `immediate`.
+ * - consumer->alone is 0 and max_attempts is not 1. The fast path does not track whether an item on
+ *   its last attempt is the only one in flight (see ack/attempts.c).
+ * - The last scan did not stop at an unpublished frame, and consumer->idle_waits is 0. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;

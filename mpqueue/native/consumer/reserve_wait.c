@@ -39,8 +39,9 @@
 /* If items remain unflushed after this many waits (of 1, 2 and 4 ms), the consumer flushes them
  * instead of waiting for their producer to do so. */
 #define WAITS_BEFORE_FLUSH 3
-/* The longest sleep of a thread that is not the poller. It matters only if a wake-up is lost while
- * the poller is busy with an item. */
+/* The longest sleep of a waiting thread other than the poller (see the top of this file). This
+ * timeout is a fallback for the case that a wake-up is lost while the poller has stopped waiting to
+ * process an item. */
 #define BACKUP_INTERVAL_NS (5 * MPQ_WAIT_INTERVAL_NS)
 
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)

@@ -4,10 +4,12 @@
 
 #include "include/mpq.h"
 
-/* Returns true if the frame at the read position is not yet durable and no live producer will
- * publish or flush it, or if its header cannot be read. Always returns false under the policies
- * `none` and `interval`, and if the queue is poisoned. If `map` is false, the function maps no new
- * segment, so a frame in any segment other than consumer->segment counts as unreadable. */
+/* Returns true if the consumer itself has to finish the frame at the read position. That is so if
+ * the frame is not durable yet, and it is a gap, its producer is dead or its header cannot be read.
+ * Always returns false under the policies `none` and `interval`, and if the queue is poisoned.
+ *
+ * If `map` is false, the function does not map another segment. A header outside consumer->segment
+ * is then treated as unreadable. */
 bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
 
 /* Returns true if a reserve could return an item or an error, or if items are waiting to be

@@ -89,9 +89,10 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Starts tracking the mark of the frame at the read position. After a crash, the mark and the ack
- * window can disagree about whether the item is resolved. The window is right, so the mark is
- * corrected now. Once the window start has passed the item, only the mark counts. */
+/* Called when the frame at the read position already has a mark. Adds a record for its segment, and
+ * corrects the mark if necessary. After a crash, the mark and the ack window can disagree about
+ * whether the item is resolved, and the window is right. The mark must be corrected now, because it
+ * becomes the only record of the item's state once the window start passes the item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {
@@ -170,7 +171,8 @@ static enum step step_frame(struct mpq_consumer *consumer, struct mpq_scan_resul
 #define READ_AHEAD_BYTES (8u << 20)
 #define READ_AHEAD_STEP (128u << 10)
 
-/* Requests the pages after `offset`. Returns true if they include the last visible one. */
+/* Asks the kernel to read ahead in the segment, starting at `offset`. Returns true if the request
+ * extends to the last page of this segment that the consumer may read. */
 static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *segment,
                           uint64_t offset)
 {
@@ -180,7 +182,8 @@ static bool request_pages(struct mpq_consumer *consumer, struct mpq_segment *seg
     const uint64_t page = ~(uint64_t)(MPQ_PAGE - 1);
     const uint64_t from = mpq_max64(offset & page, segment->prefetched);
     const uint64_t end = mpq_min64((visible + MPQ_PAGE - 1) & page, segment->bytes);
-    /* A segment that is larger than segment_size consists of a single item. */
+    /* If the segment is larger than segment_size, it contains a single item, so request all of
+     * it. */
     const bool all =
         end <= offset + 2 * READ_AHEAD_BYTES || segment->bytes > consumer->queue->segment_size;
     const uint64_t to = all ? end : (offset + READ_AHEAD_BYTES) & page;
@@ -202,8 +205,8 @@ void mpq_read_ahead(struct mpq_consumer *consumer, struct mpq_segment *segment, 
     if (!request_pages(consumer, segment, offset) ||
         generation >= MPQ_POSITION_GEN(consumer->limit))
         return;
-    /* Keep the disk busy while the scan reads the rest of this segment. If the next segment cannot
-     * be mapped, the scan reports that when it gets there. */
+    /* Also read ahead in the next segment, so that the disk is not idle while the scan finishes
+     * this one. Ignore a failure to map that segment, which the scan reports when it gets there. */
     struct mpq_segment *next = mpq_segment_acquire(consumer->queue, generation, NULL);
     if (next != NULL && next->read_ahead == 0) {
         (void)request_pages(consumer, next, MPQ_SEGMENT_FIRST);
@@ -298,7 +301,9 @@ struct mpq_entry *mpq_ready_entry(struct mpq_consumer *consumer, const struct mp
         return NULL;
     struct mpq_entry *entry = mpq_window_append(consumer, out, MPQ_ENTRY_READY);
     mpq_heap_set(&consumer->ready, entry, seq);
-    if (entry->copied) /* This can raise SIGBUS, so the entry joins the heap first. */
+    /* A copy takes the rank of its original. Reading that rank from the frame can raise SIGBUS, so
+     * the entry was first added under its own seq, to be sure that it is in the heap. */
+    if (entry->copied)
         mpq_heap_set(&consumer->ready, entry, mpq_ready_rank(consumer, entry));
     mpq_scan_publish(consumer);
     return entry;

@@ -24,10 +24,12 @@
 #define BATCH_ITEMS 256u /* maximum items per flush */
 #define RETRY_NS (1000 * MPQ_MS)
 
-/* Returns the segment to compact, or NULL if space is not short or no segment qualifies. It is the
- * emptiest detached segment that has only delayed items and is at most half full. Space is short if
- * the disk is nearly full, or if three quarters of the allowed segments are in use and at least one
- * quarter are detached. */
+/* Returns the segment to compact, or NULL if space is not short or no segment qualifies. A segment
+ * qualifies if it is detached, all its held items are delayed, and they fill at most half of it.
+ * The emptiest such segment is chosen.
+ *
+ * Space is short if the disk is nearly full. It is also short if at least three quarters of
+ * max_segments are in use and at least one quarter of max_segments are detached. */
 static const struct mpq_held_segment *select_segment(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
@@ -53,8 +55,10 @@ static const struct mpq_held_segment *select_segment(const struct mpq_consumer *
     return ring_short || consumer->held.disk_short ? emptiest : NULL;
 }
 
-/* Returns true if the tail's segment was made for an item larger than segment_size, and the ack
- * window has passed all its items. The file can be reclaimed only after the tail has left it. */
+/* Returns true if the consumer should roll to a new segment so that an oversized file can be
+ * reclaimed. That is so if the tail is in a segment that was made for an item larger than
+ * segment_size, and the ack window has passed all its items. The segment that contains the tail is
+ * never reclaimed. */
 static bool must_roll(const struct mpq_consumer *consumer)
 {
     const uint64_t position = consumer->record.window_position;
@@ -83,9 +87,10 @@ struct copies {
     uint64_t seqs[BATCH_ITEMS];
     uint64_t deadlines[BATCH_ITEMS];
     uint64_t dues[BATCH_ITEMS]; /* in ns since 1970 */
-    /* max_attempts for an item whose latest attempt is unconfirmed, and otherwise 0. A copy cannot
-     * record that its item is a suspect. Its attempt count is kept below this limit instead, so
-     * that it is delivered once more before it can become a dead letter. */
+    /* For each item, a limit that the attempt count of its copy is kept below, or 0 for no limit.
+     * The limit is max_attempts if the item's latest attempt is unconfirmed. A copy cannot record
+     * that an attempt is unconfirmed, so the copy of a suspect would otherwise be dead-lettered
+     * without being delivered again. */
     uint32_t limits[BATCH_ITEMS];
     struct mpq_item_copy *items[BATCH_ITEMS];
     struct mpq_item_in in[BATCH_ITEMS];
@@ -120,7 +125,9 @@ static mpq_status build_copy(struct mpq_consumer *consumer, uint64_t seq, uint64
 {
     const struct mpq_copy_args args = {
         .target = MPQ_COPY_TO_TAIL, .not_before = due, .max_attempts = limit};
-    struct mpq_failure failure; /* not copied, because it could be far larger than the item */
+    /* The failure history is read but left out of the copy, because it could be far larger than the
+     * item. */
+    struct mpq_failure failure;
     struct mpq_error error;
     struct mpq_item item;
     bool failed;
@@ -204,8 +211,8 @@ static void move_batch(struct mpq_consumer *consumer, struct copies *copies)
         queue->io->free(queue->io, copies->items[i]);
     if (status == MPQ_OK)
         status = note_batch(consumer, copies, &error);
-    /* Acking the original of a moved item overwrites the due time in its mark, so flush the copies
-     * first under every durability policy. */
+    /* Flush the copies before acking the originals, even under the policy `none`. The ack erases
+     * the due time in the original's mark, so after a power cut only the copy would have it. */
     if (status == MPQ_OK && mpq_load(queue->control->durability) == MPQ_DURABILITY_NONE)
         status = mpq_flush_now(queue, &error);
     if (status == MPQ_OK)

@@ -6,19 +6,22 @@
  * ack/attempts.c). A suspect is delivered again with no other item in flight, and becomes a dead
  * letter only if it fails while it is still alone.
  *
- * I1. A suspect blocks other items for a limited time, so neither a slow suspect nor an application
- *     that needs a second item causes a stall. After mpq_keep_order() there is no limit, because no
- *     item may overtake another.
- * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum, so a slow item
- *     that crashes the consumer is eventually the only item in flight at the crash.
- * I3. Items that were in flight during a crash wait EXCLUSION_FACTOR times as long as other items
- *     before they are delivered alongside a suspect, because they are likely to cause another
- *     crash.
+ * I1. A suspect in flight blocks the delivery of other items only for a limited time. Otherwise the
+ *     queue would stall if the suspect is slow, or if the application needs a second item before it
+ *     settles the first. After mpq_keep_order() there is no limit, because no item may overtake
+ *     another.
+ * I2. The time limit doubles with each attempt beyond max_attempts, up to a maximum. If a suspect
+ *     runs for a long time and then crashes the consumer, the limit thus grows until the crash
+ *     happens while the suspect is still alone.
+ * I3. A suspect blocks the items that were in flight during a crash for EXCLUSION_FACTOR times the
+ *     usual limit. Those items are likely to cause another crash, which would again leave the cause
+ *     unknown.
  * I4. Suspects and unread items take turns at being delivered, so that the time for which unread
  *     items wait does not grow with the number of suspects.
- * I5. A suspect waits up to ISOLATION_NS for the items in flight to finish. An item that takes
- *     longer is a long job, and pauses delivery only once. While it stays in flight, suspects are
- *     delivered without waiting, and block other items only briefly. */
+ * I5. Before a suspect is delivered, delivery pauses for up to ISOLATION_NS so that the items in
+ *     flight can finish. If some do not, the oldest is recorded as a "long job". As long as that
+ *     job stays in flight, there is no further pause: suspects are delivered alongside it, and
+ *     block other items only briefly. */
 #include "retry/isolation.h"
 
 #include "shm/control.h"
@@ -92,8 +95,9 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
     return MPQ_AGAIN;
 }
 
-/* Returns how long suspects must wait for their next turn, or 0. The other items get as much time
- * as the previous turn took, up to ISOLATION_NS. */
+/* Suspects and unread items take turns at being delivered (I4). Returns the nanoseconds until the
+ * suspects' next turn, or 0 if a suspect may be delivered now. The unread items' turn lasts about
+ * as long as the suspects' previous turn did, and at most ISOLATION_NS. */
 static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -115,7 +119,8 @@ static bool long_job_in_flight(struct mpq_consumer *consumer)
                                               consumer->isolation.long_job_token);
 }
 
-/* Remembers the oldest delivery that is in flight. There must be one. */
+/* Records the oldest delivery in flight as the long job (I5). At least one item must be in
+ * flight. */
 static void note_long_job(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;
@@ -153,8 +158,8 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         note_long_job(consumer);
     }
     const bool alone = consumer->in_flight == 0;
-    /* Delay a suspect that has failed again while a long job is still in flight. It would otherwise
-     * be retried in a tight loop. */
+    /* This suspect has just failed again, but could not be blamed because other items are still in
+     * flight (I5). Delay it, or it would be retried in a tight loop until they finish. */
     if (!alone && entry->seq == isolation->seq && entry->attempts > isolation->attempts) {
         isolation->seq = isolation->wait_end_ns = 0;
         return postpone(consumer, entry, time_limit(consumer, entry), error);
@@ -163,8 +168,9 @@ mpq_status mpq_isolate(struct mpq_consumer *consumer, struct mpq_entry *entry,
         isolation->turn_began_ns = mpq_now(consumer);
     isolation->seq = entry->seq;
     isolation->attempts = entry->attempts;
-    /* A suspect that is not alone blocks other items only briefly. That is enough to keep them out
-     * of the batch in which it is reserved. */
+    /* If other items are already in flight, the suspect cannot be isolated, so block further
+     * deliveries only for POSTPONE_NS. That is long enough to ensure that no further item is added
+     * to the suspect's batch. */
     isolation->until_ns = deadline(consumer, alone ? time_limit(consumer, entry) : POSTPONE_NS);
     isolation->exclusion_end_ns =
         deadline(consumer, EXCLUSION_FACTOR * time_limit(consumer, entry));

@@ -1,10 +1,10 @@
 /* lease.c - Redeliver items that are not settled within lease_timeout.
  *
  * I1. Only in-flight items that the application has received have a lease.
- * I2. A delivery is stale as soon as its lease expires, even before the item is made ready
- *     again.
- * I3. If several leases expire together, one slow item may have kept the others waiting. The expiry
- *     is then not attributed to any of them (see isolation.c and nack.c). */
+ * I2. A delivery is stale as soon as its lease expires, even before the item is made ready again.
+ * I3. If several leases expire together, the application may have been stuck on one of the items
+ *     and never started the others. The expiry therefore counts as a shared failure, for which no
+ *     single item is blamed (see isolation.c and nack.c). */
 #include "retry/lease.h"
 
 #include "shm/handle.h"

@@ -59,9 +59,12 @@ mpq_status mpq_entry_release(struct mpq_consumer *consumer, struct mpq_entry *en
     const uint64_t rank = mpq_ready_rank(consumer, entry); /* This can raise SIGBUS. */
     if (!count_attempt)
         mpq_attempts_refund(entry);
-    /* Ending a delivery normally confirms the attempt, with two exceptions. If the last allowed
-     * attempt failed for an unknown cause, the flag is left unchanged, so an item that was not
-     * alone becomes a suspect. A suspect whose delivery was not counted remains a suspect. */
+    /* Mark the attempt as confirmed (see ack/attempts.c), except in two cases:
+     * - This was the last allowed attempt, and another item may have caused the failure. The flag
+     *   keeps its value, which is true only if the item was alone in flight. If it was not, the
+     *   item becomes a suspect.
+     * - The item is the current suspect, and this delivery does not count as an attempt. The flag
+     *   is cleared, so the item remains a suspect. */
     if (!exhausted || cause != MPQ_CAUSE_UNKNOWN)
         entry->confirmed = !entry->uncounted || entry->seq != consumer->isolation.seq;
     if (count_attempt)
