@@ -1,8 +1,12 @@
 """The ledger, a state machine that records which items were sent to a sink. It performs no I/O.
 
-A sink reports only the offset of its last record. That offset does not show which earlier items
-were sent, because the others may have been delayed, dead-lettered or consumed by another program.
-The ledger supplies that information. The ledger maintains one invariant:
+The *sink offset* identifies the last record that the sink stores now. The *confirmed offset*
+identifies the last record that the sink has reported as stored. The sink offset is the lower one if
+the sink has since lost records, for example in a crash.
+
+A sink reports only the sink offset. An item below that offset was not necessarily sent, because it
+may have been delayed, dead-lettered or consumed by another program. The ledger therefore lists the
+items that were sent. It maintains one invariant:
 
     Up to the sink offset, the sink has stored every record in the ledger. Between the sink offset
     and the confirmed offset, the sink has lost every record in the ledger. Above both offsets, the
@@ -11,9 +15,10 @@ The ledger supplies that information. The ledger maintains one invariant:
 Every decision of the forwarder follows from this invariant:
 
 - An item is acked without being sent only if it is in the ledger and not above the sink offset.
-- A lost record leaves the ledger only through a `Change` that counts it. The sink offset can
-  therefore pass a lost record only if the record was resent or counted.
-- A change of destination keeps the ledger. It changes only the `Bases`.
+- A record that the sink has lost is removed from the ledger only by a `Change` that counts it as
+  lost. Before the sink offset moves past such a record, the record is therefore either resent or
+  counted.
+- If the forwarder switches to another destination, the ledger is kept and only `Bases` changes.
 """
 
 from __future__ import annotations
@@ -85,10 +90,11 @@ class Change(NamedTuple):
 
 
 class Base(NamedTuple):
-    """Records that count as sent although the sink does not store them under this queue's UUID.
+    """A range of sent records that the sink does not store under this queue's UUID.
 
-    These are the records after the previous base and up to `position`. They were sent by a queue
-    from which this one descends through backups, or to another destination.
+    For example, a queue that is restored from a backup gets a new UUID, but the sink stores the
+    earlier records under the UUID of the original queue. The records may also have been sent to
+    another destination. The range starts after the previous base and ends at `position`.
     """
 
     position: Position = 0
@@ -105,9 +111,10 @@ Bases = tuple[Base, ...]
 
 
 def invalidated(receipt: int) -> int:
-    """Return a receipt in the negative form, which states that the confirmed record is not stored.
+    """Return `receipt` as a negative number, to show that the sink lacks the confirmed record.
 
-    The value is preserved, because it can also identify the storage that holds the earlier records.
+    A receipt is the sink's own position of a record. The result is its bitwise complement, so the
+    sink can recover the receipt and use it to find the storage that holds the earlier records.
     """
     return receipt if receipt < 0 else ~receipt
 
@@ -120,7 +127,10 @@ def end_of(bases: Bases) -> Position:
 def check_bases(
     bases: Bases, sink_offset: Callable[[Base], Position]
 ) -> tuple[Bases, list[tuple[Position, Position]]]:
-    """Compare each base that applies to the current destination with its sink offset.
+    """Check whether the sink still stores the records of each base.
+
+    `sink_offset(base)` returns the last position that the sink stores under the UUID of `base`.
+    Bases that belong to an earlier destination are not checked.
 
     Returns:
         The bases without the records that the sink has lost, and the ascending ranges
@@ -190,9 +200,10 @@ class Ledger:
         return [part for span in spans for part in span.clip(after, until)]
 
     def rewind(self, position: Position, records: int) -> Position:
-        """Return the sink offset that remains if the last `records` up to `position` are lost.
+        """Return the new sink offset after a sink at `position` loses its last `records` records.
 
-        The result is too low rather than too high if the ledger does not identify those records.
+        If the ledger does not show exactly which records those are, the result may be too low, but
+        it is never too high.
         """
         for span in reversed(self.between(0, position)):
             if span.kind == Kind.SENT and span.records > records:
@@ -215,9 +226,9 @@ class Ledger:
     def offer(self, spans: Sequence[Span]) -> Change:
         """Return the change that must be applied before the records in `spans` are sent.
 
-        The change also removes from the ledger any earlier records that the sink lacks, and counts
-        the confirmed ones among them as lost unless they are in `spans`. The sink stores records in
-        order, so it cannot accept the earlier records once it has the ones in `spans`.
+        A sink stores records in order. Once it has the records in `spans`, an earlier record that
+        it lacks can no longer be sent. The change therefore removes such records from the ledger.
+        Those that the sink had confirmed are counted as lost, unless `spans` resends them.
         """
         return self._replace_missing(spans[-1].last, spans)
 
@@ -237,8 +248,9 @@ class Ledger:
     def apply(self, change: Change) -> None:
         """Apply a change to the ledger.
 
-        If the change removes the last record that the sink had confirmed and then lost, `confirmed`
-        is lowered to the sink offset.
+        `confirmed` is above the sink offset while the sink is missing confirmed records. If the
+        change removes the last of those records from the ledger, `confirmed` is lowered to the sink
+        offset.
         """
         after, until = change.after, change.until
         if after < until:

@@ -46,8 +46,8 @@ def _check_bits(payload: int) -> int:
 def held(attempts: int) -> int:
     """Return the frame state word for an unfinished item with `attempts` deliveries.
 
-    The word has no due time. It marks the last attempt as unconfirmed, which means that the item
-    itself is not known to have caused a failure.
+    The word has no due time. It records the last attempt as unconfirmed: if that attempt failed,
+    another item may have been the cause.
     """
     return attempts << PAYLOAD_SHIFT | _check_bits(attempts) << 8 | layout.MARK_HELD
 

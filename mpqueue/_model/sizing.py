@@ -15,7 +15,8 @@ from mpqueue._model.stats import Stats
 SMALLEST_FRAME = frame_extent(0, 0)
 _DEFAULT_MAX_ITEM = 64 << 20
 _DEFAULT_SIZE = 16 << 20
-# Smaller segments would limit the size of a batch and save little disk space.
+# The lower limit on a segment size that is derived from max_bytes. Smaller segments would limit the
+# size of a batch and save little disk space.
 _SMALLEST_DERIVED_SIZE = 512 << 10
 _SIZES = range(64 << 10, (1 << 30) + 1, 4096)
 _COUNTS = range(4, RING // 2 + 1)

@@ -89,8 +89,8 @@ class Stats:
         epoch: A number that increases whenever `control` is rebuilt, for example after a reboot or
             when a copy of the queue is first opened. It is part of every item ID.
         segments: The number of segment files in use, including those that are preallocated or are
-            waiting to be reclaimed. Segments whose resolved items were freed from the disk count
-            only by the size of their remaining items.
+            waiting to be reclaimed. A trimmed segment (one in which the disk blocks of the resolved
+            items were freed) counts as a fraction, according to the size of its remaining items.
         kept_segments: The number of freed segment files kept for reuse.
         disk_bytes: The total size of the segment files and of `control`, `cursor`, `keys` and
             `meta`. It excludes `corrupt/` and `dead/`.
@@ -120,7 +120,8 @@ class Stats:
         blocked_on_claim: The process ID of a live producer whose unfinished put blocks the
             consumer, or 0 if there is none or it has no entry in the member table.
         recoveries: Counter of rebuilds of `control` after a reboot, corruption or a failed flush.
-        recovered_at_most: The most unflushed items that the last system crash can have lost.
+        recovered_at_most: An upper bound on the number of unflushed items that were lost in the
+            last system crash.
         durability: The current flush policy.
         sealed: Whether the queue is sealed against further puts.
         poisoned: Whether puts are rejected because a flush failed.

@@ -17,10 +17,9 @@ from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
 
 
 class Delays(NamedTuple):
-    """The number of delayed items, and the time since which the oldest due item has been ready.
+    """The number of delayed items, and the time at which the first undelayed item became ready.
 
-    `ready_since` refers to the first unresolved item that is not delayed. It is Unix time in
-    nanoseconds, or 0 if no item is ready or in flight.
+    `ready_since` is Unix time in nanoseconds, or 0 if no item is ready or in flight.
     """
 
     delayed: int

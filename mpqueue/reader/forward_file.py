@@ -42,8 +42,8 @@ class State(NamedTuple):
         name: The name of the queue in the sink.
         epoch: The epoch of the last confirmed record.
         seq: The sequence number of the last confirmed record, or 0 if there is none.
-        since: The highest sequence number whose record an earlier version of mpqueue removed from
-            the ledger, or 0.
+        since: Earlier versions of mpqueue removed old records from the ledger. This is the highest
+            sequence number that was removed in that way, or 0.
         sent: The total number of records that sinks have confirmed.
         lost: The number of confirmed records that sinks lost and that could not be resent.
         offered_epoch: The epoch of the last item that may have been sent.
@@ -82,7 +82,8 @@ class State(NamedTuple):
     def pack(self) -> bytes:
         """Return the encoded header.
 
-        So that the largest values fit, a `since` of 0 is omitted and a long receipt is hexadecimal.
+        The header must fit in one disk sector. To save space, `since` is omitted if it is 0, and a
+        long receipt is written in hexadecimal.
         """
         fields = self._asdict()
         if not self.since:
@@ -120,10 +121,10 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
 
 
 def newest(state: State, progress: State | None) -> State:
-    """Return the header that applies to a `forward` file, given the copy in `progress`.
+    """Return the newer of the header of `forward` and its copy from the file `progress`.
 
-    The totals never decrease, so the file is out of date if the copy has higher ones. The result is
-    then the copy, with a journal that is marked as incomplete.
+    The totals `sent` and `lost` never decrease, so the copy is newer if its totals are higher. In
+    that case, the `running` field of the result shows that the journal is incomplete.
     """
     if progress is None or (progress.sent, progress.lost) <= (state.sent, state.lost):
         return state

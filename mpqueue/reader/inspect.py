@@ -29,8 +29,8 @@ from mpqueue.reader.loss_bounds import read_loss_bounds
 from mpqueue.reader.scan import Scan, start_after_detached
 from mpqueue.reader.segment import open_segment
 
-# Limit the extra passes for moved items. Otherwise `items` would never end while a consumer keeps
-# moving items.
+# After its scan, `items` scans again for the items that a consumer moved to the end of the queue in
+# the meantime. The number of such passes is limited, because the consumer may keep moving items.
 _MOVE_PASSES = 8
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 

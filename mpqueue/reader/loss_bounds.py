@@ -1,9 +1,13 @@
-"""Derive lower bounds on the accepted data from a control file that is no longer current.
+"""Determine how much data a queue must contain, using a control file that is no longer current.
 
-A scan uses the bounds to detect missing items. If the file dates from this boot (the directory was
-copied, or one record is corrupt), no power cut occurred, so every unresolved item for which a put
-allocated space must exist. If the file dates from an earlier boot, only the items covered by a
-completed flush must exist.
+A scan that finds less data reports the difference as missing. There are two cases:
+
+The control file may date from this boot, and be unusable only because the directory was copied or
+one record is corrupt. No power cut has occurred, so every unresolved item for which a put allocated
+space must exist.
+
+If the file dates from an earlier boot, a power cut may have destroyed unflushed items, so only the
+flushed items must exist.
 """
 
 from __future__ import annotations

@@ -11,11 +11,13 @@ W1  A frame is an item if it is not a gap and its checksums are valid for this q
     offset. Unless the scan is deep, the body of a READY frame is verified only where a power cut
     may have torn it.
 W2  A frame whose sequence number does not exceed the previous one is stale and is ignored.
-W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a live
-    claim, so one corrupt frame does not hide later ones. If padding directly precedes the match,
-    the scan resumes at the padding, which replaces items that are already resolved.
-W4  Missing sequence numbers count as lost only where bytes are unreadable. Numbers missing between
-    adjacent frames were resolved by a repair, which leaves padding.
+W3  After an invalid header, the scan searches in 32-byte steps for an item, a valid gap or a frame
+    that a live producer is writing, so one corrupt frame does not hide later ones. If padding
+    directly precedes that frame, the scan resumes at the padding. The items that the padding
+    replaced are already resolved, and must not be reported as lost.
+W4  Missing sequence numbers count as lost only if there are unreadable bytes where their frames
+    would be. If numbers are missing between two adjacent frames, a repair has already resolved
+    those items and replaced them with padding.
 W5  If the control file is current, the scan ends at its tail position.
 W6  If the control file is not current, a frame above the durable watermark that is not an item may
     be an abandoned claim with a wrong length. If a valid item starts within that length, the scan
@@ -30,7 +32,8 @@ W9  If the control file is not current, the scan applies the rules of rebuild_sc
 W10 Below the window start, only held items are unresolved and a missing segment is not a loss. If
     the scan finds fewer held items than the consumer counted, the others are reported as lost.
 W11 The scan skips frames only at the caller's request, and reports them with a placeholder. A skip
-    crosses neither the window start nor, if the control file is not current, the durable watermark.
+    stops at the window start. If the control file is not current, it also stops at the durable
+    watermark.
 """
 
 from __future__ import annotations
@@ -322,8 +325,8 @@ class Scan:
         """Yield LOST frames for the items that are missing after the last frame.
 
         A current control file gives the exact range. Otherwise the number of missing items is the
-        stored count of unresolved items minus the `pending` items that the scan found. Sequence
-        numbers cannot be subtracted here, because a new epoch skips some.
+        stored count of unresolved items minus `pending`, the number that the scan found. It cannot
+        be computed as a difference of sequence numbers, because a new epoch skips some numbers.
         """
         source = self._source
         expected = self._expected

@@ -71,7 +71,8 @@ class SegmentScan:
         self.end = layout.SEGMENT_FIRST
         self.first_gap = 0
         self.frames = 0
-        # The sequence number of the first frame that shows that producers used this segment, or -1.
+        # The sequence number of the first frame that proves that producers have written to this
+        # segment, such as a valid item or a gap. It is -1 until the scan finds such a frame.
         self.first_valid_seq = -1
         self.tail = self._start  # The end offset of the last frame at or after the window start.
         self.padded = False  # Whether a valid filler frame (FLAG_PAD) starts at `tail`.
@@ -250,12 +251,12 @@ class SegmentScan:
         return (offset, until) if end_generation == generation else (0, 0)
 
     def _follow_lengths(self, offset: int, seq: int, limit: int) -> tuple[int, int]:
-        """Step from frame to frame, and return the offset and sequence number at which to resume.
+        """Skip frames quickly by following their lengths, without verifying any checksum.
 
-        The result identifies the last frame reached, which is not skipped. The steps end at
-        `limit`, at the sequence number `skip_below`, or at a frame that needs a full check. No
-        checksum is verified. A frame's length is trusted only if it leads to the next sequence
-        number.
+        Return the offset and sequence number of the last frame reached, at which the normal scan
+        resumes. Skipping stops at `limit`, at the sequence number `skip_below`, or at a frame that
+        needs a full check. A frame's length is trusted only if the header that it leads to has the
+        next sequence number.
         """
         reached = offset, seq
         unpack, ready, pad = _LINK.unpack_from, layout.READY, layout.FLAG_PAD
@@ -360,7 +361,7 @@ class SegmentScan:
         return xxh64(body, seed & layout.MASK64) == body_hash
 
     def _finish_batch(self, batch: list[Frame]) -> list[Frame]:
-        """Return the frames of one atomic put, reclassified so that an incomplete put has no items.
+        """Return the frames of one atomic put. If the put is incomplete, none has the kind ITEM.
 
         The first frame is published last, so it normally determines the state of the batch. After a
         reboot, any frame of an unflushed batch may be missing, so all of them are checked.
@@ -377,9 +378,10 @@ class SegmentScan:
         return batch
 
     def _all_or_nothing(self, batch: list[Frame]) -> list[Frame]:
-        """Return `batch`, with its items changed to TORN or GAP if a power cut broke it.
+        """Return `batch`, with its items changed to TORN or GAP if a power cut left it incomplete.
 
-        A resolved item shows that the batch was once complete, so the items after it are kept.
+        If the consumer has resolved or held one of the items, the batch must have been complete
+        before the power cut, so its intact items are kept.
         """
         result = list(batch)
         passed = self._source.acks.passed

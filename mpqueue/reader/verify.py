@@ -23,8 +23,8 @@ from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
 from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments, open_segment
 
-# A sample ends after this many bytes of frames. A small frame counts as _FRAME_COST bytes, so a
-# sample has at most about 8,000 frames.
+# verify_sample() stops reading frames after _SAMPLE_BYTES bytes. Each frame counts as at least
+# _FRAME_COST bytes, so a sample has at most about 8,000 frames.
 _SAMPLE_BYTES = 32 << 20
 _FRAME_COST = 4096
 
@@ -110,7 +110,9 @@ def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], 
     except (MpqueueError, OSError) as error:
         return [Finding("error", "dead/meta", -1, -1, str(error))], 0
     findings = list(report.findings)
-    # A full disk can interrupt the creation of the queue. The next dead letter completes it.
+    # Do not report a missing cursor file if there are no segments either. A full disk can interrupt
+    # the creation of the dead-letter queue, and the creation is completed when the next dead letter
+    # is stored.
     if not (path / "cursor").exists() and not any(path.glob("segment-*")):
         findings = [finding for finding in findings if finding.file != "cursor"]
     return [finding._replace(file=f"dead/{finding.file}") for finding in findings], skipped

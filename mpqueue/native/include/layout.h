@@ -77,11 +77,11 @@
 #define MPQ_MARK_DELAYED 0x3Cu
 #define MPQ_MARK_HELD 0x5Au
 #define MPQ_MARK_RESOLVED 0x69u
-/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The value 0 means
- * that there is no due time and that the last attempt is not confirmed. The value 1 means that
- * there is no due time and that the attempt is confirmed, and a higher value is the due time of a
- * confirmed attempt. An attempt is confirmed if no other item can have caused it to fail (see
- * ack/attempts.c). */
+/* The due time in a mark is in units of 2^26 ns (67 ms) since 1970, rounded up. The same field
+ * records whether the item's last attempt is confirmed, which means that no other item can have
+ * caused it to fail (see ack/attempts.c). The values 0 (not confirmed) and 1 (confirmed) mean that
+ * there is no due time. Any higher value is a due time, and implies that the attempt is
+ * confirmed. */
 #define MPQ_MARK_DUE_SHIFT 26
 /* The state of the first frame of a hole. A hole is a series of resolved frames whose disk blocks
  * were freed by trimming the segment. The rest of the state word holds 4 check bits and the size of
@@ -300,8 +300,9 @@ struct mpq_meta_slot {
     uint8_t own_uuid[16];
     uint32_t previous_uuid_count; /* 0 if the queue is not a backup; own_uuid is then unused */
     uint32_t reserved3;
-    /* The UUIDs of this backup's most recent ancestors, oldest first. If the last entry's epoch
-     * equals `epoch`, the backup has not been opened yet. */
+    /* The UUIDs of the queues from which this backup descends, oldest first. Only the most recent
+     * ones are kept. If the last entry's epoch equals `epoch`, the backup has not been opened
+     * yet. */
     struct mpq_previous_uuid previous_uuids[MPQ_MAX_PREVIOUS_UUIDS];
     uint8_t reserved[744];
     uint32_t encryption_key_count; /* 0 if no encryption key has been used */
@@ -478,9 +479,9 @@ struct mpq_consumer_record { /* written by the consumer process under its mutex 
     _Atomic uint64_t window_start;
     _Atomic uint64_t window_position;
     _Atomic uint64_t word_index; /* index of the ack window word that was updated last */
-    /* The new value of the ack window word at word_index. A consumer commits this record before it
-     * updates that word, so the next consumer stores the value again in case the previous one died
-     * in between. */
+    /* The new value of the ack window word at word_index. A consumer first commits this record and
+     * then updates the word. It may die between the two steps, so the next consumer writes this
+     * value to the word again. */
     _Atomic uint64_t word_value;
     _Atomic uint64_t held_items;
     _Atomic uint64_t first_held; /* the lowest seq of a held item, or 0 */
@@ -589,7 +590,8 @@ struct mpq_control {
     /* Set once any member has no semaphore and must wait for the header lock on a futex. The flag
      * stays set after that member leaves. */
     _Atomic uint32_t futex_fallback;
-    /* Set while a change of the options or the seal may have reached meta but not this file. */
+    /* Set while the options or the sealed state are being changed. The change is written to meta
+     * first, so the copy in this file may be out of date while the flag is set. */
     _Atomic uint32_t settings_pending;
     _Atomic uint64_t generation_high_water; /* copied from meta; it may lag behind */
     _Atomic uint64_t semaphore_device; /* st_dev of the members' semaphore, 0 if unknown */
@@ -683,8 +685,9 @@ struct mpq_control {
     _Atomic uint32_t flush_waiting[2];
     _Alignas(MPQ_LINE) _Atomic uint32_t segment_event;
     _Atomic uint32_t segment_waiting;
-    /* An upper bound on the generations of the segments that have received a large body (see
-     * producer/body.c). Reclamation uses it to avoid reusing their files. */
+    /* No segment with a higher generation than this has received a large body. A file that has
+     * received one is slow to flush (see producer/body.c), so reclamation avoids reusing the files
+     * up to this generation. */
     _Atomic uint64_t large_body_generation;
     /* Fields that change only on rare events, such as a member joining. */
     _Alignas(MPQ_LINE) _Atomic uint64_t next_incarnation; /* the last incarnation assigned */

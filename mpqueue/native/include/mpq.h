@@ -168,9 +168,9 @@ const char *mpq_semaphore_name(const struct mpq_queue *queue);
  * handle's items unless the queue is poisoned, and unmaps the files. Segments that are still
  * referenced stay mapped. The handle is closed even if the flush fails. Idempotent. */
 mpq_status mpq_close(struct mpq_queue *queue, const struct mpq_call *call, struct mpq_error *error);
-/* Prepares an open handle for process exit, when the timer thread of the "interval" durability
- * policy can no longer be relied on. Flushes the items that the timer would have flushed, and makes
- * later puts under that policy wait for a flush. */
+/* Prepares an open handle for process exit. Under the "interval" durability policy, a timer thread
+ * flushes items, but that thread may not run again once the process is exiting. This function
+ * therefore flushes those items now, and makes later puts under that policy wait for a flush. */
 mpq_status mpq_flush_at_exit(struct mpq_queue *queue, struct mpq_error *error);
 /* Frees a closed handle. A forked child may also free an open handle that it inherited. */
 void mpq_free(struct mpq_queue *queue);
@@ -300,8 +300,8 @@ struct mpq_dedup_batch { /* the state of one mpq_put_dedup operation */
     struct mpq_item_in *new_items; /* the items that are not duplicates */
     uint32_t count;
     uint32_t new_count; /* length of new_items */
-    /* The highest position of an earlier item that this batch duplicates and that may still need a
-     * flush, or 0 if there is none. */
+    /* A duplicate in this batch refers to an original item, which may still need a flush. This is
+     * the highest position of such an original, or 0 if there is none. */
     uint64_t newest;
     /* The position of another put that uses one of this batch's keys and may not have finished.
      * This batch must wait for the outcome of that put. */
@@ -370,9 +370,10 @@ struct mpq_item {
 struct mpq_buffer {
     uint8_t *data;
     size_t bytes;
-    /* If the next item does not fit but is at most max_bytes long, mpq_reserve_into may set
-     * needed_bytes and return MPQ_TOO_LARGE without reserving it. A retry with a buffer of that
-     * size copies and verifies the item in one pass. */
+    /* If the next item is too large for the buffer but has at most max_bytes bytes,
+     * mpq_reserve_into may leave it unreserved, store the required size in needed_bytes and return
+     * MPQ_TOO_LARGE. The caller can then retry with a buffer of that size, so that the item is
+     * copied and verified in one pass. */
     uint32_t max_bytes, needed_bytes;
 };
 
@@ -453,11 +454,13 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 /* Returns whether the queue has a lease_timeout, regardless of whether mpq_supervise or
  * mpq_keep_order has turned off leases for this consumer. The consumer must be open. */
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
-/* Declares that the caller, such as a worker pool's supervisor, tracks when the processing of each
- * item starts and ends. Later deliveries have no lease, and a delivery counts as an attempt only
- * when mpq_count_attempt is called for it. If the consumer dies, items whose processing never
- * started thus do not use up an attempt. The caller must call mpq_count_attempt before it nacks,
- * delays or dead-letters the item. `max_attempts` replaces the queue's option for this consumer. */
+/* Makes the caller responsible for counting attempts. This is for a caller that knows when the
+ * processing of each item starts and ends, such as a worker pool's supervisor.
+ *
+ * After this call, a delivery has no lease, and counts as an attempt only when mpq_count_attempt is
+ * called for it. If the consumer dies, an item whose processing never started therefore uses up no
+ * attempt. The caller must call mpq_count_attempt before it nacks, delays or dead-letters the item.
+ * `max_attempts` replaces the queue's option for this consumer. */
 void mpq_supervise(struct mpq_consumer *consumer, uint32_t max_attempts);
 /* Makes the consumer deliver all items in seq order, except those that were put with a delay. The
  * consumer then ignores the retry delays that earlier consumers set, and grants no leases. When an
@@ -509,9 +512,10 @@ bool mpq_item_intact(struct mpq_consumer *consumer, const struct mpq_item *item)
  * overwritten, so every further read would fail in the same way. */
 MPQ_CHECKED mpq_status mpq_check_item_resolved(struct mpq_consumer *consumer,
                                                struct mpq_error *error);
-/* Maps the item's segment again for a zero-copy view and points *body into it. The file is not
- * reused while this process or a forked child references the mapping. Returns NULL on failure or if
- * space is short. The caller must then copy the body instead. */
+/* Creates a second mapping of the item's segment for a zero-copy view, and points *body into it.
+ * The file is not reused while this process or a forked child references the mapping. Returns NULL
+ * on failure, or if space is short and the segment may need to be trimmed, which a view would
+ * prevent (see ack/view.c). The caller must then copy the body instead. */
 struct mpq_segment *mpq_item_view(struct mpq_consumer *consumer, const struct mpq_item *item,
                                   const uint8_t **body);
 
@@ -565,9 +569,9 @@ uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);
 MPQ_CHECKED mpq_status mpq_requeue(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    struct mpq_error *error);
 /* Sets *ns to the time until the caller should reserve again. It is 0 if an item is ready or a
- * reserve has other work to do, such as skipping corrupt data. It is UINT64_MAX if the consumer has
- * no deadline to wait for, such as the end of a delay. Returns the status of mpq_consumer_peek,
- * except that MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
+ * reserve has other work to do, such as skipping corrupt data. It is UINT64_MAX if no future event,
+ * such as the end of a delay, is scheduled. Returns the status of mpq_consumer_peek, except that
+ * MPQ_EMPTY, MPQ_AGAIN and MPQ_CORRUPT become MPQ_OK. */
 MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *ns,
                                       struct mpq_error *error);
 /* Like mpq_nack, but does not count the delivery as an attempt. */
@@ -664,10 +668,10 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint32_t consumer_attached; /* set even if the consumer is not in the member table */
     uint32_t consumer_is_other; /* set if that consumer belongs to another handle */
 };
-/* A forked child joins the queue during its first call, and may block while another process is
- * opening the queue. That wait cannot be interrupted in a function that takes no struct mpq_call.
- * Calling mpq_ensure_joined before such a function performs the join there instead, where `call`
- * can interrupt the wait. */
+/* In a forked child, the first call on an inherited handle joins the queue as a new member. Joining
+ * blocks while another process is opening the queue, and only a function that takes a struct
+ * mpq_call can interrupt that wait. To keep the wait interruptible, call mpq_ensure_joined before
+ * any function that takes no struct mpq_call. */
 bool mpq_is_joined(const struct mpq_queue *queue);
 MPQ_CHECKED mpq_status mpq_ensure_joined(struct mpq_queue *queue, const struct mpq_call *call,
                                          struct mpq_error *error);

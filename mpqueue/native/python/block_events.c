@@ -1,6 +1,9 @@
 /* block_events.c - Detect a `with` block that ended normally although its work is unfinished.
  *
- * The block of an item or a batch counts some events when it begins, and again when it ends.
+ * The `with` block of an item or a batch normally acks when it ends without an exception. It must
+ * not ack if it caught Ctrl-C or the cancellation of its task for a shutdown, or if it started a
+ * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
+ * started puts are read when the block begins and compared when it ends.
  *
  * I1. The checks call into mpqueue's Python code only if `puts_started` changed during the block,
  *     because that call would double the cost of `with item:`. */

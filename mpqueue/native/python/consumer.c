@@ -48,8 +48,9 @@ static int operation_wait(struct consumer_object *self, enum operation operation
         case MPQ_OK: return 1;
         case MPQ_TOO_LARGE: return 2;
         case MPQ_CORRUPT:
-            /* Only a reserve or skip moves past corruption and reports it to on_loss. wait()
-             * returns true so that its caller reserves next, and peek() raises Corrupt. */
+            /* wait() and peek() leave the corrupt data in place. wait() returns true, so that its
+             * caller goes on to reserve, and peek() raises Corrupt. A reserve or skip has already
+             * moved past the data, so it reports the loss. */
             if (operation == OP_WAIT)
                 return 1;
             if (operation == OP_PEEK)

@@ -1,13 +1,15 @@
 /* fast_tasks.c - Run get() and task_done() in C while one thread handles one item at a time.
  *
- * mpqueue/_core/tasks.py is the general path and contains all of the rules. When a thread finishes
- * its only item, tasks.py opens the fast path for that thread and for the functions that called
- * get() and task_done(). Every call that the fast path does not recognize goes to the general path,
- * which first closes the fast path and takes over its item and counters.
+ * This file is the fast path. The general path, mpqueue/_core/tasks.py, handles every case. When a
+ * thread finishes its only item, tasks.py opens (enables) the fast path. The fast path then serves
+ * calls that come from the same thread and from the same Python functions that last called get()
+ * and task_done(). Any other call goes to the general path, which first closes the fast path and
+ * takes over its unfinished item and its counters.
  *
  * I1. While the fast path is open, `item` is the only unfinished item from get(), if there is one.
- * I2. The fast path acks only in the thread that got the item, and only while that thread is
- *     neither handling an exception nor running an event loop, in which a task may be canceled.
+ * I2. The fast path acks only in the thread that got the item. It does not ack while that thread is
+ *     handling an exception or running an event loop, because the work on the item may then have
+ *     failed or been canceled.
  * I3. After Ctrl-C, the next call goes to the general path. */
 #include "python/module.h"
 
@@ -157,8 +159,8 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
     } else if (item && typed_decode((struct typed_object *)item) == 0) {
         value = Py_NewRef(((struct typed_object *)item)->value);
     }
-    /* Reserving and decoding can run Python code and other threads, so check invariant I1 (see the
-     * top of this file) again. */
+    /* Reserving and decoding can run Python code and other threads, so check again that the fast
+     * path is open and has no unfinished item (I1). */
     if (!value) {
         report_failure(tasks);
     } else if (LIKELY(is_open_here(tasks) && !tasks->item)) {
@@ -202,8 +204,8 @@ static PyObject *fast_task_done(PyObject *object, PyObject *const *args, Py_ssiz
     struct queue_object *queue = (struct queue_object *)object;
     if (kwnames || nargs > 1 || is_handling_exception() || may_run_loop(queue->state))
         return general_call(object, FAST_TASK_DONE, args, nargs, kwnames);
-    /* Get the frame before reading queue->tasks, because this call can run the garbage
-     * collector. */
+    /* Get the frame first. PyEval_GetFrame() can run the garbage collector, and therefore Python
+     * code that changes queue->tasks. */
     PyFrameObject *frame = PyEval_GetFrame();
     struct tasks_object *tasks = (struct tasks_object *)queue->tasks;
     if (UNLIKELY(tasks && tasks->puts != puts_started) && is_open_here(tasks) && tasks->item) {
@@ -258,7 +260,8 @@ static PyObject *tasks_close(PyObject *object, PyObject *Py_UNUSED(ignored))
     Py_CLEAR(self->consumer);
     if (!self->delivered && !self->finished)
         Py_RETURN_NONE;
-    /* Reset the fields first, because building the result can run the garbage collector. */
+    /* Reset the fields before building the result. Py_BuildValue() can run the garbage collector,
+     * and therefore Python code that uses this object. */
     const unsigned long long delivered = self->delivered, finished = self->finished;
     PyObject *item = self->item ? self->item : Py_NewRef(Py_None), *value = self->value;
     self->delivered = self->finished = 0;
@@ -339,8 +342,9 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 
 /* ---- FastMethod, the descriptor of Queue.get and Queue.task_done ----------------------------- */
 
-/* These methods need a custom descriptor, because the general task_done() also considers the
- * exception that is active when the method is looked up. See unwinding.forwarding(). */
+/* These methods need a custom descriptor, because task_done() must know whether an exception was
+ * propagating when `q.task_done` was looked up. The call itself may run in another thread, as in
+ * `finally: await asyncio.to_thread(q.task_done)`. See unwinding.forwarding(). */
 struct method_object {
     PyObject_HEAD struct state *state;
     enum fast_method method;

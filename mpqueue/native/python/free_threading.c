@@ -36,8 +36,9 @@ void section_end(struct section *section)
 
 void section_begin_unlocked(struct section *section)
 {
-    /* Detaching the thread state suspends all critical sections, and attaching it resumes only the
-     * innermost one. */
+    /* Release the module lock by beginning a critical section on a private mutex, and then
+     * detaching and reattaching the thread state. Detaching releases the mutexes of all critical
+     * sections, and attaching reacquires only the innermost one, which is the private mutex. */
     section_begin(section, false);
     PyEval_RestoreThread(PyEval_SaveThread());
 }

@@ -27,8 +27,9 @@ static void watch(int number)
     if (sigaction(number, NULL, &action) != 0 || (action.sa_flags & SA_SIGINFO) != 0 ||
         action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN)
         return;
-    /* Wrap only Python's own C handler, which is the same for all signals. Any other handler might
-     * call count_signal(), which would then call that handler again. */
+    /* Install count_signal() only in front of Python's own C handler, which is the same for all
+     * signals. Another library's handler may itself pass the signal on to count_signal(), so
+     * wrapping that handler could cause infinite recursion. */
     if (!python_handler)
         python_handler = action.sa_handler;
     if (action.sa_handler == python_handler) {

@@ -347,8 +347,9 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         PyObject *kind = PyTuple_GetItem(args, 0);
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
         const bool failed = !is_shutdown(value);
-        /* Outside a shutdown, GeneratorExit and cancellation count as failures, because a failure
-         * or timeout of the item can cause them. */
+        /* Every exception other than an orderly shutdown counts as a failure. That includes
+         * GeneratorExit and cancellation, because they can result from an error or a timeout while
+         * the item is being processed. */
         if (failed)
             item_record_failure(self, kind, value);
         if (failed && value && is_shared_failure(value))
@@ -423,9 +424,10 @@ static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
                                 (unsigned long long)seq);
 }
 
-/* Returns the deduplication key that the producer passed, or None, given the stored key. The two
- * can differ for an imported item: the import may store "ID" (the item id) if the item had no key,
- * or "ID\0KEY" if another item has the same key. */
+/* Converts a stored deduplication key to the key that the producer passed, or to None if it passed
+ * none. The two differ only for an imported item. If such an item had no key, the import may have
+ * stored the item's ID as its key. If another item had the same key, the import may have stored the
+ * ID, a NUL byte and the key. */
 static PyObject *without_id(PyObject *item, PyObject *stored)
 {
     char *key;
@@ -465,9 +467,10 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     if (!stored || stored == Py_None)
         return stored;
     PyObject *result = without_id(object, stored);
-    /* Remember the key so that put_retry.c can refuse a retry that would be discarded as a
-     * duplicate. That is unnecessary if the item was settled without an ack, or if it is stored
-     * under a different key. */
+    /* Remember the key. If the application tries to retry the item by putting it again with this
+     * key, the put would be discarded as a duplicate, so put_retry.c refuses it. The key is not
+     * remembered if the item was settled without an ack (a nack, for example), or if the item is
+     * stored under a different key. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
         result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));

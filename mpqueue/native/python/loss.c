@@ -1,9 +1,9 @@
 /* loss.c - Report items lost to corruption, through on_loss or by raising Corrupt.
  *
- * If on_loss is set, it receives each error as soon as a reserve returns it. Otherwise, a call that
- * finds corruption after reserving some items returns them and leaves the error pending for the
- * next call to raise. An error that is still pending when the consumer closes is never raised. It
- * is passed to on_loss if that is set by then, and is otherwise only logged.
+ * If on_loss is set, it receives each error as soon as a reserve returns it. Otherwise the error is
+ * raised. However, a call that has already reserved some items must return them, so it saves the
+ * error as pending, and the next call raises it. If the consumer closes first, the pending error is
+ * not raised. It is passed to on_loss if that is set by then, and is otherwise only logged.
  *
  * I1. A pending error is never discarded for a newer error. It becomes that error's __context__. */
 #include "python/module.h"

@@ -153,7 +153,8 @@ struct consumer_object {
     char typed; /* whether items are decoded by the queue's `decode` callable */
 };
 
-/* The counts, at one moment, of the events that can leave the work of a `with` block unfinished. */
+/* A snapshot of event counters. If one of them increases during a `with` block, the work of the
+ * block may be unfinished. See block_events.c. */
 struct block_events {
     int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
@@ -168,8 +169,9 @@ struct item_object {
     /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
      * true if the consumer's iterator will report the unsettled item. */
     PyObject *on_drop;
-    /* NULL, or a set that identifies the outputs that mpqueue.pipeline has put for this delivery.
-     * It is used to reject a second output with the same destination and part. */
+    /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
+     * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
+     * queue and `part` argument. */
     PyObject *outputs;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
@@ -178,7 +180,8 @@ struct item_object {
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
-    /* An ack succeeded, so a repeated ack must succeed even if the core calls it stale. */
+    /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
+     * reject its token as stale. */
     char acked;
 };
 
@@ -475,9 +478,9 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 
 /* ---- put_retry.c */
 
-/* Returns the bytes object for Item.key, and remembers it for retry_key_refuse() in this thread.
- * The object is a new copy of `key`, unless the remembered object is equal to `key` and belongs to
- * the same queue. */
+/* Returns the bytes object that Item.key should return, and remembers it so that retry_key_refuse()
+ * can recognize it in this thread. If an equal key is already remembered for the same queue, the
+ * result is that object. Otherwise it is a new copy of `key`. */
 PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
 /* These functions raise ValueError and return -1 if the put retries an item but would be discarded
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
@@ -652,7 +655,8 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
-/* Returns the events of the current thread and asyncio task so far. Never raises. */
+/* Returns the current values of the event counters for this thread and asyncio task. Never
+ * raises. */
 struct block_events block_events(struct state *state);
 /* Checks a `with` block that ended without an exception. `before` holds the event counts from the
  * start of the block. Returns 0 if the block may ack, 1 if it caught Ctrl-C or a cancellation for a
@@ -673,10 +677,12 @@ void interrupts_watch(void);
 unsigned interrupts_count(void);
 PyObject *module_watch_interrupts(PyObject *module, PyObject *ignored);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
-/* Releases each in-flight Item whose processing never started, or all of them during an orderly
- * shutdown, without counting an attempt. If any other Item stays in flight while this thread is
- * handling an exception, marks the consumer as failed. Also calls reserved_refund() for the
- * batches. Call this function just before closing. */
+/* Call this function just before closing, so that the close does not use up attempts needlessly.
+ *
+ * During an orderly shutdown, it releases every Item in flight without counting an attempt.
+ * Otherwise it releases only the Items whose processing never started. If an Item then remains in
+ * flight and this thread is handling an exception, it calls mpq_consumer_set_failed(). It also
+ * calls reserved_refund() for the batches. */
 void items_refund(struct handle *handle);
 
 static inline void item_link(struct item_object *item)

@@ -1,15 +1,18 @@
 /* put_retry.c - Refuse a put that retries an item but would be discarded as its duplicate.
  *
- * The application would go on to ack the original item, and the job would be lost. An ordinary
- * duplicate must still succeed, so a put counts as a retry only in these cases:
+ * An application might try to retry an item with `q.put(item.value, key=item.key)`. The queue would
+ * discard that put as a duplicate, the application would ack the original item, and the job would
+ * be lost. An ordinary duplicate put must still succeed, so a put is treated as a retry only in
+ * these cases:
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
- * - It is a put() or put_nowait() with a delay, it duplicates an item that this thread is
- *   processing, and the thread is not running an event loop.
+ * - It has a delay, it duplicates an item that this thread is processing, and the thread is not
+ *   running an event loop.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
- * I1. A refused put leaves the items of the queue unchanged, except that the other items of a
- *     delayed batch are put. The error says so. */
+ * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
+ *     refused, the other items of the batch are put. The error message says whether that
+ *     happened. */
 #include "python/module.h"
 
 static int refuse(const char *path, bool others_put)
@@ -56,7 +59,8 @@ int retry_key_refuse(struct state *state, PyObject *key, const char *path)
 
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put)
 {
-    /* In an event loop, the put may come from a task that has nothing to do with the item. */
+    /* Allow the put if an event loop may be running. Its tasks share one thread, so the put may
+     * come from a task that is not processing the item. */
     if (may_run_loop(handle->state))
         return 0;
     for (const struct item_object *item = handle->items; item; item = item->next)

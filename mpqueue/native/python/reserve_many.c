@@ -183,9 +183,10 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             break;
         if (step == STEP_CONTINUE)
             continue;
-        /* STEP_WORK means that the core must move items to the tail before it can deliver more.
-         * wait_for_items() moves them, so call it once per chunk even if no time is left. The batch
-         * would otherwise end early. */
+        /* STEP_WORK means that the core must move items to the tail before it can deliver more, and
+         * wait_for_items() performs that move. Call it even if the deadline has passed, or the
+         * batch would end although items are ready. `worked_at` prevents a second such call until
+         * more items have been collected. */
         const bool work = step == STEP_WORK && worked_at != collector->got;
         if (!work && (last || (lingering && linger == 0)))
             break;

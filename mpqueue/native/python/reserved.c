@@ -296,7 +296,7 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     }
     if (whole && outcome == OUTCOME_NACK && self->settled && refuse_settled(self, "nack"))
         return -1;
-    /* A nack of several items does not say which of them failed, so blame the whole batch. */
+    /* A nack of several items does not say which of them failed, so record a shared failure. */
     if (outcome == OUTCOME_NACK && (whole ? count_in_flight(self, false) : (size_t)count) > 1)
         settling.outcome = OUTCOME_ABANDON;
     if (whole)

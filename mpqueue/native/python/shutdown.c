@@ -1,10 +1,10 @@
 /* shutdown.c - Keep an orderly shutdown from using up delivery attempts.
  *
- * The core counts an attempt at delivery, because the item may crash the process. The attempt is
- * refunded when the item cannot be the reason that its delivery ended: the application never
- * started to process it, or the process was asked to stop.
+ * The core counts an attempt as soon as it delivers an item, because the item may crash the
+ * process. This file refunds (undoes) that attempt if the item cannot have caused a failure: either
+ * the application never started to process it, or the process was asked to stop.
  *
- * I1. An item that the application has read keeps its attempt after any failure, even if the
+ * I1. If the application has read an item and then fails, the attempt is not refunded, even if the
  *     exception was caught. An item that always fails therefore becomes a dead letter. */
 #include "python/module.h"
 
@@ -92,7 +92,8 @@ bool is_shutdown(PyObject *error)
     if (PyErr_GivenExceptionMatches(error, PyExc_SystemExit) ||
         PyErr_GivenExceptionMatches(error, PyExc_KeyboardInterrupt))
         return is_orderly_exit(error);
-    /* An ordinary Exception cannot be a cancellation, because CancelledError is a BaseException. */
+    /* An instance of Exception is never a cancellation, because CancelledError does not derive from
+     * Exception. */
     return !PyErr_GivenExceptionMatches(error, PyExc_Exception) && asyncio_is_stopping();
 }
 

@@ -1,9 +1,11 @@
 /* delay_index.c - Count the delayed items, and find when the oldest undelayed item became ready.
  *
- * An item becomes ready when time passes, without any process acting on it, so a shared counter
- * cannot be exact. A live consumer publishes the count for the items that it has scanned. For the
- * other items, each handle keeps an index of the due times that it has read from the frames. A
- * frame is read once, and the index is searched only after its earliest due time has passed.
+ * A delayed item becomes ready when its due time passes, and no process updates a counter at that
+ * moment. The number of delayed items must therefore be computed on request. A live consumer
+ * publishes the number for the items that it has scanned. For the other items, each handle reads
+ * the due times from the frames and keeps them in an index, so that it reads each frame only once.
+ * The index is searched for items that have become ready only after its earliest due time has
+ * passed.
  *
  * I1. The frames that the index covers do not change. Only a consumer changes a frame, and only
  *     below its read position. The index is discarded whenever the consumer changes.

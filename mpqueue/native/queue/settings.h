@@ -4,8 +4,9 @@
 
 #include "include/mpq.h"
 
-/* If a process died while changing the settings, makes those in meta durable and puts them into
- * effect. After a failure, or while meta is locked, the change is left to a later call. */
+/* Finishes a change of the settings if the process that was making it has died: syncs the meta
+ * file, and copies its settings to the control file. If that fails, or if meta is locked, a later
+ * call tries again. */
 void mpq_settings_finish(struct mpq_queue *queue);
 
 #endif
