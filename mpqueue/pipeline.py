@@ -6,8 +6,9 @@ the second. The header is derived from the input's identity, the destination and
 of `put()`. Outputs that reach a queue by different routes therefore have different headers, and are
 not mistaken for duplicates.
 
-A second header, `once-check`, ties `once-id` to the stored body and the other headers. A new item
-that copies `once-id` from a different item fails the check and keeps its own identity.
+A second header, `once-check`, contains a hash of the stored body and the other headers. If an
+application copies both headers to a different item, the hash no longer matches. `once-id` is then
+ignored, so the new item is not mistaken for a duplicate.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ def identity(item: Item[Any]) -> str:
         item: A delivered item.
 
     Returns:
-        The `once-id` header, or `item.id` if that header is absent or mpqueue generated it for a
-        different body or different headers.
+        The item's `once-id` header, or `item.id` if it has none. The result is also `item.id` if
+        the header was copied from an item with a different body or different headers.
     """
     return _once_id(item.body, item.headers) or item.id
 

@@ -86,8 +86,9 @@ def create_backup(path: AnyPath, destination: AnyPath) -> Backup:
 def _advance_watermark(queue: Queue) -> None:
     """Flush any unflushed items, so that the copy records that they have reached the disk.
 
-    If such an item is corrupt in the copy, recovery then reports it as lost, instead of treating it
-    as a write that a power cut interrupted.
+    Recovery reports a corrupt item as lost only if the item is known to have been flushed. Without
+    this flush, recovery of the copy would mistake a corrupt item for a write that a power cut
+    interrupted.
     """
     # Ignore errors, because a queue on a failing disk must still be copied.
     with contextlib.suppress(MpqueueError, OSError):
@@ -100,8 +101,9 @@ def _take_snapshots(
 ) -> tuple[_Snapshot, _Snapshot | None]:
     """Take snapshots of the queue and of its dead-letter queue, if it has one.
 
-    An item that moves between the two is put in the destination before it is acked in the source.
-    Reading the acks of both queues first ensures that the item is in at least one snapshot.
+    An item can move from one queue to the other meanwhile. It is put in the destination before it
+    is acked in the source. The acks of both queues are therefore read before the end of either
+    queue. If the source's snapshot has the ack, the destination's snapshot then has the item.
     """
     snapshot = stack.enter_context(contextlib.closing(_Snapshot(Path(queue.path))))
     _advance_watermark(queue)
@@ -259,9 +261,10 @@ class _Snapshot:
     def _clear_detached(self, generation: int, out: int) -> None:
         """Clear the `detached` flag in a segment's copy, in case it was set after the snapshot.
 
-        The flag means that the consumer has moved past the segment and keeps it only for a few
-        slow, delayed or failing items. With the flag set, its other items would count as acked if
-        the copy lost the file `cursor`, which stores the acks.
+        The flag means that the consumer has moved past the segment, and that only the items marked
+        as held are still unacked. That was not yet true at the time of the snapshot. If the copy
+        kept the flag and later lost the file `cursor`, which stores the acks, the segment's other
+        items would wrongly count as acked.
         """
         seed = layout.header_seed(self._meta.hash_seed, generation, 0)
         for at in (layout.SEGMENT_ROLL_A, layout.SEGMENT_ROLL_B):
@@ -352,9 +355,9 @@ class _Snapshot:
             "held_items": acks.held_items,
             "committed_mark_number": acks.committed_mark_number,
             "window": 8 * len(bitmap),
-            # When the copy is first opened, recovery compares this count with the items that it
-            # finds, and reports the difference as lost. Set the count only if segments are missing,
-            # because items acked during the snapshot would also be reported.
+            # The number of items that recovery expects when the copy is first opened. Recovery
+            # reports any shortfall as lost. Set the number only if segments really are missing.
+            # Otherwise, items that were acked during the snapshot could be reported as lost.
             "durable_items": self._claimed if self._segments_missing else 0,
         }
         head.update({name: values[name] for name in ("recoveries", *layout.CONSUMER_COUNTERS)})
@@ -375,8 +378,8 @@ def _open_locked(path: Path) -> int | None:
         return None
     try:
         linux.set_lock(descriptor, fcntl.F_RDLCK, layout.BYTE_VIEWS, 1)
-        # The consumer unlinks or renames a file before it reuses or empties it. If the name still
-        # exists, the locked file is therefore intact.
+        # Check that the file still has its name, now that it is locked. The consumer unlinks or
+        # renames a file before it reuses or empties it, so a file with its name is intact.
         os.lstat(path)
     except (BlockingIOError, FileNotFoundError):
         os.close(descriptor)

@@ -128,8 +128,8 @@ class Batch(Generic[T]):
 
     def __del__(self) -> None:
         if lost := len(self._entries):
-            # Free the bodies but leave the list nonempty, so that an enclosing `with item:` block
-            # still sees an unfinished put and does not ack.
+            # Replace the items with one placeholder, which frees their bodies. An enclosing `with
+            # item:` block watches this list, and refuses to ack as long as the list is not empty.
             self._entries[:] = [(b"", None, None)]
         if lost and self._pid == os.getpid():
             warnings.warn(

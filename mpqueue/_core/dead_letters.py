@@ -286,8 +286,9 @@ class DeadLetters(Generic[T]):
             older = self._retain()
         dropped = 0
         if keep is not None:
-            # Delete by a cutoff time instead of by count. With a count, deletions by another
-            # process could make this call delete dead letters that it should keep.
+            # Find the oldest dead letter to keep, and delete those that are older. Deleting a
+            # computed number of dead letters would delete too many if another process deleted some
+            # at the same time.
             newest = nlargest(
                 keep, (_age_order(each) for each in self.letters() if _sweepable(each))
             )

@@ -6,18 +6,22 @@ with the queue. The file's first sector contains a `State`. A journal of ledger 
 `mpqueue logd` keeps its own ledger in the file `logd`, which has the same format.
 
 Invariants:
-    I1. A record is saved in the ledger before it is sent. Its confirmation is saved before its item
-        is acked.
-    I2. Writing the first sector commits the journal entries before `State.size`, so a process crash
-        leaves the state and the ledger consistent.
-    I3. `State.offered` is durable before any record up to it is sent. Other changes are synced
-        every SYNC_S seconds. A power cut can therefore lose only the details of a known range.
-    I4. `StateFile.incomplete` is true whenever such details may have been lost.
+    I1. A record is saved in the ledger before it is sent. The sink's confirmation of the record is
+        saved before its item is acked.
+    I2. `State.size` is the valid length of the journal. One write of the first sector therefore
+        commits both the state and the new journal entries, and a process crash leaves the two
+        consistent.
+    I3. `State.offered` is an upper bound on the records that may have been sent. It is made durable
+        before those records are sent. Other changes are synced every SYNC_S seconds. After a power
+        cut, it may be unknown which records up to that bound were sent, but no later one was.
+    I4. `StateFile.incomplete` is true whenever the ledger may lack such records.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
-        by an older copy, the newer `State` applies, and the ledger is incomplete as in I4.
+        by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
+        as in I4.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
-A crash before then can make the next forwarder refuse the sink, but cannot make it skip an item.
+After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
+skips an item.
 """
 
 from __future__ import annotations
@@ -102,8 +106,9 @@ class StateFile:
         self._saved: State | None = None
         self._pending: list[bytes] = []
         if self._size != state.size or state.running == UNSAVED:
-            # The ledger's saved bases (see ledger.Base) may be out of date, so clear them. This can
-            # make the forwarder resend more records, but cannot make it skip any.
+            # The file may lack some changes, so forget which records count as sent under another
+            # UUID (see ledger.Base). The forwarder may then resend those records, but it cannot
+            # skip any.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
         self._behind = False  # Whether the file lacks a change because the disk was full.
@@ -179,7 +184,11 @@ class StateFile:
             self._write_progress(header)
 
     def _write_progress(self, header: bytes) -> None:
-        """Copy the header to `progress` unless the disk is full. An older copy is harmless."""
+        """Copy the state to the file `progress`, unless the disk is full.
+
+        Skipping the write is harmless, because `progress` is used only if it is newer than
+        `forward`.
+        """
         path = f"{self._directory}/{PROGRESS_NAME}"
         try:
             if self._progress is None or self._progress.lost:
@@ -247,7 +256,8 @@ class StateFile:
         """Sync the file, ignoring errors, and close it. Changes that were not saved are dropped.
 
         Args:
-            reported: Whether the caller reports the losses in `state.unreported`.
+            reported: Whether the caller tells the user about the lost records that are counted in
+                `state.unreported`. If so, that count is reset to 0.
         """
         with contextlib.suppress(OSError):
             if self._behind and not self._pending:

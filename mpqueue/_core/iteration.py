@@ -41,9 +41,10 @@ class LoopState(Generic[T]):
         self._previous: Item[T] | None = None
         self._dropped: list[int] = []
         self._finished = False
-        # The timeout of each reserve. It is None until the caller asks for the next item without
-        # having settled the previous one. From then on the loop must wake up periodically, to
-        # notice if such an item is dropped or if only such items remain in a sealed queue.
+        # The timeout of each reserve. It is None until the caller asks for the next item while the
+        # previous one is still unsettled. From then on, the loop wakes up periodically to check two
+        # things: whether the caller has dropped an unsettled item, and whether the queue is sealed
+        # and contains only the caller's unsettled items, which ends the loop.
         self._timeout: float | None = None
 
     def _begin_step(self) -> None:
@@ -171,9 +172,9 @@ class _Drain(_Follow[T]):
             item: Item[T] | None = found
             if item is not None or self._dropped or not (incomplete or isolating):
                 return item
-            # The timeout applies only while drain() waits for an unfinished put. While it waits for
-            # a suspect that is being retried in isolation, the consumer enforces its own time
-            # limit.
+            # There are two reasons to wait. For an unfinished put, wait until the deadline. For an
+            # item that is being retried in isolation, set no deadline here, because the consumer
+            # already limits how long the isolation lasts.
             if not isolating:
                 deadline = deadline or time.monotonic() + _DRAIN_TIMEOUT_S
                 if time.monotonic() >= deadline:

@@ -29,8 +29,9 @@ def purge(consumer: Consumer[Any]) -> int:
         now = queue._stats()
         progress.report("Discarding items", discarded, discarded + now["depth"])
         reached = now["read_seq"]
-        # Recovery skips sequence numbers, so the consumer may never reach `end`. The purge is
-        # therefore also complete once every remaining item is in flight.
+        # The purge is complete when the consumer has read up to `end`, or when every remaining item
+        # is in flight. The second test is needed because recovery leaves some sequence numbers
+        # unused, so the consumer may never reach `end`.
         done = limit == end and (reached >= end or now["depth"] <= now["reserved_items"])
         if reached > position:
             position, deadline = reached, time.monotonic() + _PUT_TIMEOUT_S

@@ -259,7 +259,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             self._use_codec(stored["codec"])
         warn_if_ignored(self.path, self._given, stored)
         name = self._semaphore_name
-        # A dead-letter queue uses no semaphore, because destroy() would not remove it.
+        # Create no semaphore for a dead-letter queue. destroy() removes only the semaphore of the
+        # main queue, so a second one would be left behind.
         if _is_dead_letter_queue(self.path):
             self._open_semaphore(None, 0, 0)
             return
@@ -312,8 +313,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             wait: The number of seconds to wait for another consumer to release the role. With None,
                 the call does not wait.
             views: Deliver bodies as read-only memoryviews of the segment files instead of as bytes.
-                A view stays valid after the ack and after the consumer is closed. Bodies are
-                copied while the views of long jobs keep too many segments on disk.
+                A view stays valid after the ack and after the consumer is closed, so it keeps its
+                segment on disk. While views keep too many segments there, new bodies are copied.
             on_loss: A function that receives each Corrupt error, which reserve() would otherwise
                 raise.
 
@@ -392,8 +393,9 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         frame = sizing.expected_frame(backlog, depth, now["enqueued_bytes"], now["enqueued_items"])
         if sizing.is_full(free, backlog, depth) or self._free_on_disk(now, options) < frame:
             return True
-        # A few small, slow items can keep every segment file in use. Their size says little about
-        # the next item, so check max_segments with the average size of all items ever put.
+        # For the max_segments limit, also try the average size of all items ever put as the size of
+        # the next item. The unacked items can be misleading here: a few small, slow items can keep
+        # every segment file in use, although the typical item is much larger.
         average = sizing.average_frame(backlog, depth)
         limited_by_segments = (
             now["segments"] >= options.max_segments - 1

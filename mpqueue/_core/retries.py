@@ -15,9 +15,11 @@ from typing import Any
 
 
 class _PerThread(threading.local):
-    # While an inbox block runs, a function that checks each put with a `once-id` header.
+    # The function that check_put() calls for each put with a `once-id` header. An inbox sets it
+    # while it processes an item in this thread.
     check: Callable[[Any, Any, Mapping[str, str]], None] | None = None
-    # The object that StoreItem.key returned last, and the UUID of its queue.
+    # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
+    # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
 
 

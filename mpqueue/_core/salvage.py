@@ -141,9 +141,9 @@ def _require_unused(path: Path) -> None:
 def _shorten_control(directory: Path) -> None:
     """Truncate the control file, if possible, to free disk space for a new `meta` file.
 
-    This is safe because the repair that follows reads only the header of the control file and then
-    rebuilds it. To get the space for that, the rebuild deletes unused segments. This module cannot
-    do the same, because it cannot tell which segments are unused.
+    This is safe because the repair that follows reads only the header of the control file, and then
+    rebuilds the whole file. The repair gets the space for that by deleting unused segments. This
+    function cannot free space in that way, because it cannot tell which segments are unused.
     """
     with contextlib.suppress(FileNotFoundError):
         control = (directory / "control").lstat()

@@ -22,9 +22,9 @@ class Stall:
     """Watches a full queue for progress during one wait for space.
 
     Progress means that the backlog is smaller than at any earlier time in this wait, or that the
-    consumer has resolved the oldest of the items that were put before the wait began. Other items
-    may be put and consumed in the remaining space. That is not progress, because it could continue
-    forever without making room for the waiting put.
+    consumer has resolved the oldest of the items that were put before the wait began. Mere activity
+    is not progress. For example, other producers could keep putting small items that the consumer
+    acks at once, without there ever being room for a large put that is waiting.
 
     Args:
         queue: The full queue.

@@ -41,8 +41,8 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # When _put_blocked() first and last saw a put that waits for space which only its own thread
-    # could free. Both are monotonic times.
+    # The monotonic times at which _put_blocked() first and last found a put deadlocked: the queue
+    # was full, and the waiting thread was also the consumer.
     _self_blocked = (0.0, 0.0)
 
     if TYPE_CHECKING:
@@ -158,11 +158,11 @@ class StdlibMixin(Generic[T]):
 
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
-        A call in a `finally` block or a future's done callback does not ack work that failed, but
-        join() on this handle still treats the item as finished. After an ordinary exception, the
-        item is dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it is
-        delivered again to the next consumer. It is delivered again sooner if its lease expires, if
-        it keeps the queue full, or once 32,768 such items have accumulated.
+        If the work failed, a call in a `finally` block or in a future's done callback does not ack
+        the item, although join() on this handle treats it as finished. After an ordinary exception,
+        the item is dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it stays
+        in flight, and the next consumer receives it again. This consumer receives it again if its
+        lease expires, if the queue becomes full, or once 32,768 such items have accumulated.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted
@@ -173,9 +173,9 @@ class StdlibMixin(Generic[T]):
             ValueError: No item is unfinished, or `value` is not an unfinished item. Also raised if
                 `value` is omitted, this thread's last get() raised an exception, and only other
                 threads have unfinished items.
-            UnsettledItem: The calling code could reach this call without having processed the item,
-                because it can yield after get(). Also raised if a `Batch` that the caller appended
-                to since get() is not committed. Nothing was acked.
+            UnsettledItem: The caller is a generator or iterator that can yield between get() and
+                this call, so the item may not have been processed yet. Also raised if a `Batch`
+                that the caller appended to since get() is not committed. Nothing was acked.
             StaleItem: A lease expired before the ack, so that item is delivered again.
             Closed: The queue is closed.
         """

@@ -49,10 +49,10 @@ class TaskFlow:
         self._gets: dict[CodeType, frozenset[int]] = {}
 
     def record_get(self, frames: list[FrameType]) -> None:
-        """Record the position of each function on the stack of a get() call that needs checking.
+        """Record where a get() call is being made, for the calling functions that need checking.
 
-        These are generators, `__next__()` and `__anext__()` methods, and functions that name one of
-        _INTERRUPTS.
+        `frames` is the stack of the get() call. A function needs checking if it is a generator, is
+        a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
         """
         for frame in frames:
             if _is_relevant(code := frame.f_code):
@@ -97,15 +97,16 @@ def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
         return Verdict.PLAIN
     if code.co_name in _NEXT:
         return Verdict.YIELDS if gets and done < min(gets) else Verdict.FINISHED
-    # Yielding a constant, such as a progress message, cannot pass the value on.
+    # Find the yields that could pass the item's value to the caller. A yield of a constant, such as
+    # a progress message, cannot do that.
     yields = {
         each.offset
         for each in flow.instructions.values()
         if follows_yield(each) and not flow.yields_constant(each.offset)
     }
     if not gets:
-        # This function was not seen to call get(), so assume that it receives one value from other
-        # code in each iteration of its loop.
+        # No get() call was recorded in this function, so its values come from other code. Assume
+        # that it receives one value at the start of each iteration of its loop.
         head = min(flow.reachable([done]), default=done)
         earlier = {each for each in yields if each < head}
         gets = {0 if head >= done or (earlier and earlier == yields) else head}

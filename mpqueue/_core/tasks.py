@@ -7,7 +7,7 @@ threads.
 Invariants:
     An item is acked only if it is passed to task_done() or every tracked item is finished.
     Until all are finished, each task_done() call without an argument is counted as a deferred ack.
-    A task_done() call that follows a failed get() does not count for another thread's item.
+    If a thread's get() raises, its next task_done() call cannot finish another thread's item.
     An item whose work may have been interrupted is not acked, but join() does not wait for it.
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
@@ -52,9 +52,10 @@ WARN_ITEMS = 1000
 UNACKED_MAX = 32768  # Limits the memory that get() uses if task_done() calls are missing.
 STALL_WARN_SECONDS = 1.0
 SLOW_WARN_SECONDS = 30.0
-# An ack is deferred while it is unknown which item a task_done() call has finished. get() pauses
-# once this many acks are deferred, or they have been deferred for this long. A short lease lowers
-# the time limit, and both limits double after a pause that did not help.
+# A task_done() without an argument does not say which item is finished, so its ack is deferred
+# until all items are finished. To let that happen, get() pauses when PAUSE_AFTER_ITEMS acks are
+# deferred, or when acks have been deferred for PAUSE_AFTER_SECONDS. A short lease lowers the time
+# limit. Both limits double after a pause that ends with the acks still deferred.
 PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
@@ -93,7 +94,8 @@ class _Delivery:
 
 
 class _PerThread(threading.local):
-    # If the thread's last get() raised, the application's functions that were running at the time.
+    # The application's functions that were on the stack when this thread's last get() raised an
+    # exception. It is None if that get() succeeded.
     failed_get: set[CodeType] | None = None
     interrupts: int | None = None  # The value of interrupts() when the thread's last get() ended.
 
@@ -110,8 +112,10 @@ class _Call(NamedTuple):
 def _failed_items(deliveries: list[_Delivery], calls: list[_Call]) -> dict[Any, str]:
     """Return the items that may have failed, each with the reason for dead-lettering it.
 
-    If every thread alternated between get() and task_done(), each call refers to the item that its
-    thread got last. Otherwise, a failure could belong to any of the items.
+    `calls` are the task_done() calls without an argument, some of which were made during an
+    exception. If every thread alternated between get() and task_done(), each such failure belongs
+    to the item that the thread got last. Otherwise, a failure could belong to any item, so all
+    items are returned.
     """
     failure = next((call.failure for call in calls if call.failure), None)
     if failure is None:
@@ -140,14 +144,13 @@ def _reason(failure: str) -> str:
 def _choose(same: list[_Delivery]) -> _Delivery:
     """Choose the delivery that task_done(value) refers to when several share that value.
 
-    Deliveries to the calling thread come first, and among them one that is still in flight. Other
-    candidates for the same item are updated to refer to the chosen delivery's Item.
+    Prefer a delivery to the calling thread, and then one that is still in flight.
     """
     candidates = [each for each in same if each.thread == get_ident()] or same
     chosen = min(candidates, key=lambda each: each.item.settled)
-    # If a lease expired, the same item has been delivered more than once. There is no way to tell
-    # which caller has the expired delivery, so make all of them refer to the chosen delivery. Each
-    # of their task_done() calls then succeeds.
+    # An item whose lease expired can have several deliveries here, and it is unknown which one each
+    # caller is finishing. Give all of them the chosen delivery's Item object, so that no
+    # task_done() call fails because it was matched with the expired delivery.
     for each in candidates:
         if each.item.seq == chosen.item.seq:
             each.item = chosen.item
@@ -180,8 +183,9 @@ class Tasks(FastTasks):
         # alive, so Python cannot reuse an id() while it is a key here.
         self._by_value: dict[int, list[_Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
-        # A delivery that overlaps with no other is stored here instead of in the two dictionaries,
-        # as the fields of a _Delivery. This makes processing one item at a time much faster.
+        # While only one item is unfinished, its delivery is stored here as (item, thread, number)
+        # instead of in `_by_value` and `_latest`. This makes processing one item at a time much
+        # faster.
         self._sole: tuple[Any, int, int] | None = None
         self._count = 0
         # For each thread, how many of its deliveries in `_by_value` still lack a task_done() call.
@@ -189,22 +193,23 @@ class Tasks(FastTasks):
         self._this_thread = _PerThread()
         # Items whose work may have been interrupted, by seq. They stay in flight and are not acked.
         self._interrupted: dict[int, Any] = {}
-        # The threads that got an item and are not in get() now, each with the value of `delivered`
-        # at that time.
+        # The threads that are presumably working on an item, because they got one and have not
+        # called get() again. Each maps to the value that `delivered` had when it got the item.
         self._workers: dict[int, int] = {}
         # For each thread, the value of uncommitted.puts_started() at its last get().
         self._puts_started: dict[int, int] = {}
-        # The items that each asyncio task received by awaiting get() in a thread, with that value.
+        # For each asyncio task, the items that it received through `await to_thread(q.get)`. Each
+        # item maps to the value of uncommitted.puts_started() at its get().
         self._task_items: WeakKeyDictionary[Any, dict[Any, int]] = WeakKeyDictionary()
         self._handed_off = False  # Whether a thread without an item has ever called task_done().
         self._flow = TaskFlow()
         self._deferred_at = 0.0
         self._pause_scale = 1
         self._pause_until = 0.0
-        # The value of `delivered` and the time at the end of the last pause that timed out.
+        # When the most recent pause timed out, as (value of `delivered`, monotonic time).
         self._failed_pause = 0, 0.0
-        # While unacked items block a caller, the value of `delivered + finished` and the time since
-        # which it has not changed. Otherwise None.
+        # The progress made while unacked items block a get() or put(), as (`delivered + finished`,
+        # the time at which that sum last changed). It is None while no call is blocked.
         self._stall: tuple[int, float] | None = None
         self._warned = False
         self.ended_by_ctrl_c = False  # Whether an uncaught KeyboardInterrupt is ending the process.
@@ -314,8 +319,8 @@ class Tasks(FastTasks):
         """
         with self._lock:
             if self._deferred_calls and item.seq in self._latest:
-                # Raise, because items whose acks stay deferred would otherwise expire and be
-                # redelivered indefinitely, even though they are finished.
+                # Raise instead of delivering the item again. As long as the acks stay deferred,
+                # finished items would otherwise expire and be redelivered over and over.
                 item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
@@ -344,9 +349,10 @@ class Tasks(FastTasks):
         caller must hold the lock, and must have called _merge_fast_path().
         """
         getter, finisher = self._last_caller, stack.caller
-        # Do not use the fast path if an executor's thread calls task_done() for a coroutine, unless
-        # the same function also called get(). The next such call may be for a coroutine that has
-        # failed, which only the Python code can detect.
+        # In `await to_thread(q.task_done)`, the call runs in an executor's thread. A later call in
+        # that thread may come from a coroutine that has failed, and the C code cannot detect that.
+        # For a call from a coroutine, use the fast path only if one function calls both get() and
+        # task_done().
         if self._interrupted or (stack.task and getter is not finisher):
             return
         if self._nowait and getter and finisher and self._this_thread.failed_get is None:
@@ -385,8 +391,9 @@ class Tasks(FastTasks):
         # Update the count of interrupts, so that a Ctrl-C during get() is not mistaken for an
         # interruption of an item's work.
         self._this_thread.interrupts = interrupts()
-        # Record the call stack, except in an event loop. There, the coroutine may repeat the get()
-        # in another thread, as in `await to_thread(q.get)`.
+        # Remember the callers, so that a task_done() from them can be rejected. Do not do so in an
+        # event loop, where a task_done() may be valid: the coroutine can retry the get() in another
+        # thread, as in `await to_thread(q.get)`.
         in_loop = call_stack.running_loop() is not None
         self._this_thread.failed_get = None if in_loop else _application_stack()
 
@@ -584,8 +591,9 @@ class Tasks(FastTasks):
                 f"task_done() was given a {type(value).__name__} that is not an unfinished item; "
                 "pass the object that get() returned, not a copy, and pass it only once"
             )
-        # Several items can have the same object as their value, such as None. Any of them can be
-        # acked, so take the first unless its lease has expired.
+        # Several items can have the same object as their value, such as None, and it does not
+        # matter which of them is acked. Take the first one. If it is no longer in flight because
+        # its lease has expired, let _choose() look for a better one.
         delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
@@ -600,9 +608,11 @@ class Tasks(FastTasks):
     def _pause_to_balance(self, queue: StdlibMixin[Any], deadline: float) -> None:
         """Briefly withhold new items so that workers finish and deferred acks can be applied.
 
-        Deferred acks are applied only when no item is in progress, which never happens in a busy
-        pool. A pause that times out doubles the thresholds for the next one, and there is no
-        further pause while the slow job that outlasted it may still be running.
+        Deferred acks are applied only when no item is in progress. Without a pause, that would
+        never happen while several threads are kept busy.
+
+        A pause times out if a slow job outlasts it. The number and age of deferred acks that start
+        the next pause are then doubled, and no pause starts while that job may still be running.
         """
         with self._lock:
             now, scale = time.monotonic(), self._pause_scale
@@ -632,7 +642,9 @@ class Tasks(FastTasks):
     def _slow_job_may_remain(self, now: float) -> bool:
         """Return whether the job that outlasted the previous pause may still be running.
 
-        If items are passed to other threads, that cannot be observed, so assume it for a while.
+        Normally, a job has ended once its thread calls get() again. That test does not work if the
+        application passes items to other threads. In that case, assume that the job keeps running
+        for a fixed time after the pause.
         """
         delivered, ended = self._failed_pause
         if self._handed_off:
@@ -705,8 +717,8 @@ class Tasks(FastTasks):
     def _check_stall(self, queue: StdlibMixin[Any], stats: Stats, left: float) -> None:
         """Warn if unacked items from get() keep blocking the caller's get() or put().
 
-        Raise UnfinishedTasks if no thread can be expected to make that ack. `left` is the number of
-        seconds until the caller's timeout.
+        Raise UnfinishedTasks if no thread can be expected to ack those items. `left` is the number
+        of seconds until the caller's timeout.
         """
         withheld = stats.ready_items and self._at_limit()
         full = not stats.delayed_items and _out_of_space(queue)
@@ -727,10 +739,11 @@ class Tasks(FastTasks):
         if prolonged or (noticeable and suspect):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
-        # No other thread is known to be working on the items. An ack can still be expected only if
-        # the application has previously called get() and task_done() for an item in different
-        # threads. If the caller's timeout expires while ready items are withheld, raise
-        # UnfinishedTasks at once, because Empty would wrongly report that no item is ready.
+        # No other thread is known to be working on the items, so nothing is expected to ack them.
+        # The exception is an application that passes items from one thread to another
+        # (`_handed_off`). Give up after a long stall, or when the caller's timeout expires while
+        # ready items are withheld. In the second case, Empty would wrongly report that no item is
+        # ready.
         abandoned = not self._handed_off and (prolonged or (withheld and left <= 0))
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))
@@ -743,8 +756,9 @@ class Tasks(FastTasks):
         return bool(self.deferred or not self.finished)
 
     def _at_limit(self) -> bool:
-        # With leases, an application may omit task_done() for a failed item and let its lease
-        # expire. Such items do not make get() stop at UNACKED_MAX.
+        # Do not enforce UNACKED_MAX if the queue has leases and task_done() is working normally.
+        # Such an application may deliberately omit task_done() for a failed item and let its lease
+        # expire.
         if self._count < UNACKED_MAX or (self._lease < math.inf and not self._suspect()):
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
@@ -759,7 +773,8 @@ class Tasks(FastTasks):
     def _others_working(self, since: float = math.inf) -> bool:
         """Return whether another live thread got an item and has not called get() again.
 
-        Only items whose delivery number is at most `since` are considered.
+        Deliveries are numbered from 1. A thread is ignored if its latest delivery has a number
+        above `since`.
         """
         others = {thread for thread, number in self._workers.copy().items() if number <= since}
         others.discard(get_ident())

@@ -31,9 +31,11 @@ class Unwinding(NamedTuple):
     def count(self, step: int) -> bool:
         """Count a get() (+1) or task_done() (-1) that is called during this exception.
 
-        Return True for a task_done() whose item was received before the exception, and whose work
-        the exception therefore ended. An exception handler may also get and finish items itself,
-        for example to drain the queue. The result is False for those calls.
+        Return True if the call is a task_done() for an item that was received before the exception
+        was raised. The exception has then cut that item's work short.
+
+        Code that runs during the exception may also get and finish further items, for example to
+        drain the queue. Its calls cancel out in the count, so the result is False for them.
         """
         balance: int = self.notes.get("_mpqueue_gets", 0) + step
         self.notes["_mpqueue_gets"] = max(balance, 0)
@@ -41,21 +43,24 @@ class Unwinding(NamedTuple):
 
 
 _forwarded: ContextVar[Unwinding | None] = ContextVar("mpqueue_unwinding", default=None)
-# For each asyncio task, how often it was canceled, and the cancellation still in effect, if any.
+# For each asyncio task: the number of cancellation requests seen so far, and an Unwinding for the
+# latest one. The Unwinding is replaced by None when the task has recovered from the cancellation.
 _cancellations: WeakKeyDictionary[Any, tuple[int, Unwinding | None]] = WeakKeyDictionary()
-# The canceled task, for the threads that inherit its context through asyncio.to_thread().
+# A weak reference to the current task, set once that task has been canceled. asyncio.to_thread()
+# copies context variables, so code in the thread can find the task here.
 _canceled_task: ContextVar[ref[Any] | None] = ContextVar("mpqueue_canceled_task", default=None)
 
 
 def current(stack: Stack | None = None) -> Unwinding | None:
     """Return the exception that is ending the caller's work, if any.
 
-    An exit or a cancellation always counts. An ordinary exception counts only if it will propagate,
-    because an `except` block may finish the work. For example, `except Empty:` may write a batch.
-    With `stack`, the exception of a coroutine that awaits this thread also counts.
+    SystemExit, KeyboardInterrupt and cancellations always end the work. An ordinary exception does
+    so only if it will propagate, because an `except` block may still finish the work. For example,
+    `except Empty:` may write out the items collected so far. If `stack` is given, an exception in a
+    coroutine that awaits this thread is considered too.
 
-    If there is no such exception, the result is the one that `forwarding` remembered, a
-    cancellation of the current asyncio task, or None.
+    If no such exception is active, return the exception that the `forwarding` decorator saved, or
+    else a cancellation of the current asyncio task, or else None.
     """
     for error in (sys.exception(), stack.error if stack else None):
         if error is None:
@@ -71,11 +76,12 @@ def current(stack: Stack | None = None) -> Unwinding | None:
 def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
     """Return whether the caller is a future's done callback, and how the future failed, if it did.
 
-    A callback that asks for the future's result or exception handles a failure, like an `except`
-    block. A cancellation, Ctrl-C or a broken executor always counts, as an interruption.
+    Any callback that an event loop runs outside a task is treated as a done callback.
 
-    Any callback that an event loop runs outside a task is treated as a done callback. The second
-    result is None if the future succeeded or the callback handles the failure.
+    The second result is None if the future succeeded or the callback handles the failure. A
+    callback is assumed to handle it if its code mentions the future's `result` or `exception`
+    method. A cancellation, Ctrl-C or a broken executor is never considered handled, and is returned
+    as an `interruption()`.
     """
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
@@ -118,12 +124,13 @@ def interruption() -> Unwinding:
 def _cancellation() -> Unwinding | None:
     """Return an asyncio cancellation that has ended the caller's work without propagating here.
 
-    A worker may catch CancelledError to leave its loop, and a done callback never sees that
-    exception.
+    This happens in two cases: a task catches CancelledError to leave its loop and then calls
+    task_done(), or the caller is a done callback, in which CancelledError is never raised.
     """
     if (loop := running_loop()) is None:
-        # Check the task that started this thread. Since Python 3.14, `await to_thread(q.get)` does
-        # not suspend that task if get() is quick.
+        # This thread has no event loop, so report the cancellation of the task that started it with
+        # to_thread(), if any. That task may not have suspended itself since it was canceled: from
+        # Python 3.14 on, `await to_thread(q.get)` does not suspend if get() returns quickly.
         task = (reference := _canceled_task.get()) and reference()
         return None if task is None else _cancellations[task][1]
     asyncio: Any = sys.modules["asyncio"]
@@ -137,7 +144,8 @@ def _cancellation() -> Unwinding | None:
         found = interruption()
         _cancellations[task] = requests, found
         _canceled_task.set(ref(task))
-        # If the task continues after its next suspension, it has recovered from the cancellation.
+        # Forget the cancellation as soon as the task suspends itself. If the task runs again after
+        # that, it has recovered, and its later work is not interrupted.
         loop.call_soon(_cancellations.__setitem__, task, (requests, None))
     return found
 
@@ -184,7 +192,8 @@ class _Forwarding:
 def forwarding(method: F) -> F:
     """Make a method remember the exception that was propagating when it was looked up.
 
-    `current()` returns that exception inside the method, even if it runs in another thread. In
-    `finally: await asyncio.to_thread(q.task_done)`, only the lookup runs in the canceled task.
+    Inside the method, `current()` returns that exception, even in another thread. Consider
+    `finally: await asyncio.to_thread(q.task_done)`. The call runs in a thread that cannot see the
+    task's exception, but the expression `q.task_done` is evaluated in the task, which can.
     """
     return cast(F, _Forwarding(method))

@@ -116,7 +116,10 @@ class Capture:
         self._current.append(data)
 
     def take(self, jobs: int) -> list[JobOutput]:
-        """Return the nonempty outputs of the next `jobs` jobs, whose markers have been written."""
+        """Remove and return the output of the next `jobs` jobs, omitting jobs that printed nothing.
+
+        The child must already have written the marker that ends each of those jobs.
+        """
         if len(self._ended) < jobs:
             self.read()
         taken = [self._ended.popleft() for _ in range(min(jobs, len(self._ended)))]

@@ -36,8 +36,9 @@ from mpqueue._util import descriptors
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
 
-# The I/O signal number has no effect without O_ASYNC. A worker sets it to recognize its own
-# descriptors, which is several times cheaper than fstat().
+# A worker tags its descriptors by setting this signal number with F_SETSIG, which has no other
+# effect without O_ASYNC. A missing tag shows that the application has closed the descriptor.
+# Reading the tag is several times cheaper than fstat().
 _TAG = signal.SIGWINCH
 _CLOSED = (
     b"mpqueue: the application closed descriptor %d, which the worker needs; do not close "
@@ -69,7 +70,7 @@ class Report(NamedTuple):
 
 
 def _exit_if_closed(descriptor: int) -> None:
-    """Exit if the application has closed `descriptor`, whose number it may have reused."""
+    """Exit if the application has closed `descriptor`, even if its number is in use again."""
     try:
         if fcntl.fcntl(descriptor, fcntl.F_GETSIG) == _TAG:
             return

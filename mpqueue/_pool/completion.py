@@ -32,8 +32,9 @@ TASK_WAIT_SECONDS = 10.0
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 
-# The tasks of the job that the current code belongs to. A task inherits this from its creator, so
-# the tasks that a background task starts do not belong to the job that happens to be running.
+# The set that collects the asyncio tasks of the current job. A task inherits this variable from its
+# creator. If a background task that is older than the job starts another task, the new task is
+# therefore not mistaken for part of the job.
 _job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
 
@@ -136,7 +137,8 @@ async def _result_of(value: object) -> object:
         return await asyncio.to_thread(_result_or_error, value.result)
     if isinstance(value, AsyncResult):
         return await asyncio.to_thread(_result_or_error, value.get)
-    # A retry would repeat the side effects of the job and then return the same type.
+    # Dead-letter the job instead of retrying it. A retry would repeat the job's side effects, and
+    # the handler would again return an object that cannot be waited for.
     raise Reject(
         f"the function returned an object of type {type(value).__qualname__}, whose work was never "
         "run or has not finished; consume it or wait for it before returning"
@@ -147,7 +149,8 @@ def _result_or_error(get: Callable[[], object]) -> object:
     try:
         return get()
     except BaseException as error:
-        # Return the exception as a value, because an asyncio future cannot carry every type.
+        # Return the exception instead of raising it, because an asyncio future rejects some
+        # exception types, such as StopIteration.
         return error
 
 
@@ -193,9 +196,9 @@ async def _wait_with_tasks(result: object) -> object:
     for task in filter(_has_unseen_error, tasks):
         task.result()
     if pending:
-        # Fail the job without canceling the tasks. A task may belong to a connection that the
-        # handler opened on first use. That connection then keeps working, and the next attempt
-        # succeeds.
+        # Fail the job, but do not cancel the unfinished tasks. One of them may be the background
+        # task of a connection that the handler opens on first use and then keeps. If the task keeps
+        # running, the next attempt can reuse the connection and succeed.
         name = "a run_in_executor() call"
         if isinstance(task := pending[0], asyncio.Task):
             name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"

@@ -80,11 +80,13 @@ class Deliveries:
         self.release(self._gate.abandon())
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
-                # This call dead-letters the items that failed their last attempt.
+                # next_delay() is called for its side effect: it makes the queue dead-letter the
+                # items that were nacked on their last attempt.
                 self.consumer.next_delay()
         with contextlib.suppress(MpqueueError):
-            # Use the queue's count of dead letters. It includes those that the queue made itself,
-            # and omits the items that could not be moved.
+            # Replace the supervisor's count of dead letters with the queue's. That count includes
+            # the items that the queue dead-lettered on its own, and omits those that could not be
+            # moved.
             self._summary.dead_lettered = self._moved()
         self.consumer.close()
 
@@ -130,9 +132,10 @@ class Deliveries:
         with contextlib.suppress(Sealed):
             if self.consumer.next_delay() is not None:
                 return False
-            # `delayed_items` includes items that are waiting to be dead-lettered, and delayed items
-            # that the consumer cannot see until they are flushed. A checkpoint handles both. It
-            # flushes the queue, reclaims the space of acked items and retries any failed move.
+            # The consumer has no item scheduled, but `delayed_items` can still be nonzero. It also
+            # counts items that are waiting to be dead-lettered, and delayed items that the consumer
+            # cannot see until they are flushed. A checkpoint deals with both: it flushes the queue,
+            # reclaims the space of acked items, and tries the dead-lettering again.
             if stuck := queue.stats().delayed_items:
                 self.consumer.checkpoint()
                 if self.consumer.next_delay() is not None:
@@ -259,8 +262,9 @@ class Deliveries:
             )
         elif self._policy.until_empty:
             stats, rejected = self.consumer.queue.stats(), len(self._rejected)
-            # Ignore delayed items here. They may be retries that are due soon, but they may also be
-            # waiting to be dead-lettered.
+            # Count the consecutive failures during which no other item is ready or running. Delayed
+            # items are not considered, because they may never run: the statistics do not
+            # distinguish retries from items that are waiting to be dead-lettered.
             idle = stats.ready_items + stats.reserved_items <= rejected
             self._idle_rejects = self._idle_rejects + 1 if idle else 0
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:

@@ -17,9 +17,10 @@ _SHOWN_MAX = 1 << 16
 
 
 class AckGate:
-    """Delivers the output of successful jobs, and holds their items until it has done so.
+    """Delivers the output of successful jobs, and delays their acks until it has done so.
 
-    With this default implementation, jobs write directly to stdout and nothing is held.
+    The items that wait for their ack are said to be held by the gate. With this default
+    implementation, jobs write directly to stdout and no item is held.
     """
 
     captures = False
@@ -40,12 +41,16 @@ class AckGate:
         return ()
 
     def hold(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
-        """Start to deliver `outputs`. `items` are held only if there is any output."""
+        """Start to deliver `outputs`, and hold `items` until that is done.
+
+        If there is no output, the items are not held.
+        """
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
-        """Remove and return the held items that may be acked, or raise if they never can be.
+        """Remove and return the held items whose output has been delivered, so they can be acked.
 
-        `signalled` says that a shutdown was requested.
+        Raise an exception if the output can never be delivered. `signalled` is true if a shutdown
+        was requested.
         """
         return ()
 

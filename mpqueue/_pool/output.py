@@ -35,7 +35,10 @@ Files = list["weakref.ref[Any]"]
 
 
 def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
-    """Return the writable files that `wanted` accepts, except those that gc.freeze() hides."""
+    """Search the heap for the open, writable file objects for which `wanted` returns true.
+
+    Objects that gc.freeze() has frozen are not found.
+    """
     assert _FILE is not None
     found = []
     for file in [each for each in gc.get_objects() if issubclass(type(each), _FILE)]:
@@ -154,7 +157,7 @@ class OpenFiles:
             raise
 
     def start_job(self) -> None:
-        """Forget the errors of files that were discarded after an earlier job had failed."""
+        """Forget the write errors of earlier jobs, so that they do not make the new job fail."""
         self._lost.clear()
 
     def flush(self) -> None:

@@ -94,10 +94,10 @@ class Scheduler(Supervisor):
             yield worker.channel.fileno(), select.POLLIN, activate
             if not worker.lingering:
                 yield worker.exit_descriptor, select.POLLIN, activate
-            # A worker writes a marker to its stdout pipe after every job. To avoid waking up for
-            # each marker, do not poll the pipe of a busy worker that has never printed anything. If
-            # its first output fills the pipe, the worker blocks until the supervisor recalls the
-            # batch (see Worker.recall()).
+            # Do not poll the stdout pipe of a busy worker whose jobs have never printed anything.
+            # The worker writes a marker to the pipe after every job, and each marker would wake the
+            # supervisor. If a job does fill the pipe, the worker blocks only until its batch is
+            # recalled after RECALL_SECONDS. The pipe is polled from then on.
             if worker.stdout and (worker.stdout.used or worker.recalled or not worker.working):
                 yield from worker.stdout.poll_targets()
 
@@ -123,8 +123,9 @@ class Scheduler(Supervisor):
             if items is None:
                 return True
             if items:
-                # Count the attempt of a single job before it starts. Every run begins with batches
-                # of one job, so a job that keeps killing the supervisor uses up its attempts.
+                # If the batch has only one job, count its attempt now, in case the job kills the
+                # supervisor. A restarted supervisor begins with batches of one job, so such a job
+                # eventually runs out of attempts.
                 if len(items) == 1:
                     self.deliveries.begin(items)
                 idle.pop().send(items)
@@ -144,7 +145,8 @@ class Scheduler(Supervisor):
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
         started = worker.first + len(worker.items)
-        # Read the reports after the recall, so that they cover every job before the running one.
+        # Read the worker's reports only after the recall. Every job before the running one has then
+        # reported its failure, if it had one, so the others can be acked.
         self._receive(worker)
         if not worker.working:
             return
@@ -171,7 +173,8 @@ class Scheduler(Supervisor):
                 self._recall(worker)
             if worker.idle and worker.tasks_left <= 0:
                 self._quit(worker)
-        # Start one process per step, so that deadlines are met while many are being replaced.
+        # Start at most one worker per step of the event loop. Starting many at once would keep the
+        # loop from enforcing timeouts.
         if len(self._workers) < self._staffing.processes and not self.stopping:
             self._start_worker()
 
@@ -239,9 +242,11 @@ class Scheduler(Supervisor):
     def _remove(self, worker: Worker, failure: str = "") -> None:
         """Kill what is left of a worker's process group, and settle the worker's jobs.
 
-        The running job fails, or is released if it was canceled. Possible loss of output is
-        reported, and a death during startup may stop the pool. `failure` says why a worker that is
-        quitting, or its subprocesses, must be killed.
+        The running job fails, or is released if it was canceled. A warning is reported if the
+        worker may have lost output. If the worker died during startup, the pool may be stopped.
+
+        `failure` is given if the worker was told to quit but it or its subprocesses did not exit.
+        It is the explanation for the warning.
         """
         self._workers.remove(worker)
         with contextlib.closing(worker):

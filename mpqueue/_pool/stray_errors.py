@@ -1,8 +1,11 @@
-"""Fail a job for the errors that Python prints because it has no caller to raise them to.
+"""Fail a job for errors that Python only prints, because there is no caller to raise them to.
 
-These are an uncaught exception in a thread or an asyncio callback, the exception of an asyncio
-future that nothing retrieved, a coroutine that was never awaited, and a batch that was dropped
-without a commit. Each means that some of the job's work was not done.
+There are four such errors, and each means that some of the job's work was not done:
+
+- An uncaught exception in a thread or an asyncio callback.
+- The exception of an asyncio future that nothing retrieved.
+- A coroutine that was never awaited.
+- A batch that was dropped without a commit.
 """
 
 from __future__ import annotations
@@ -36,9 +39,11 @@ def install() -> None:
         unraisable_hook(args)
 
     threading.excepthook, sys.unraisablehook = on_thread_error, on_unraisable
-    # A warning that a finalizer raises as an error is passed to sys.unraisablehook.
+    # Turn the warnings about unawaited coroutines and dropped batches into exceptions. They are
+    # issued by finalizers, so Python passes the exceptions to on_unraisable() above.
     warnings.filterwarnings("error", _WARNINGS, RuntimeWarning)
-    # The handler can create event loops of its own, which report their errors to this logger.
+    # Also watch asyncio's logger. The job's handler can create event loops of its own, and those
+    # report their errors only there.
     logging.getLogger("asyncio").addFilter(_on_log_record)
 
 
@@ -47,7 +52,8 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     count = len(errors)
     loop.default_exception_handler(context)
     del errors[count:]
-    # A job examines its own tasks in this loop, so a task that is freed here is not one of them.
+    # Ignore the errors of tasks. In this loop, completion.finish() checks the tasks of each job, so
+    # a task that is reported here does not belong to the running job.
     if not hasattr(context.get("future"), "get_coro"):
         _collect(context.get("message"), context.get("exception"))
 
@@ -58,7 +64,7 @@ def collect_kept_tasks() -> None:
     asyncio would report them only when the tasks are freed, which can be during another job.
     """
     module = sys.modules.get("asyncio.tasks")
-    # asyncio.all_tasks() omits the tasks that are done.
+    # Read asyncio's private set of tasks, because asyncio.all_tasks() omits those that are done.
     tasks = getattr(module, "_all_tasks", None) or getattr(module, "_scheduled_tasks", None)
     for reference in tasks.data.copy() if tasks else ():
         if (task := reference()) and task._log_traceback and task.get_loop().is_closed():

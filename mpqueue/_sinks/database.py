@@ -176,8 +176,9 @@ class Sqlite:
     def _has_written(self) -> bool:
         """Return whether the open transaction has written to any attached database.
 
-        sqlite3 does not expose sqlite3_txn_state(), but the first step of a backup reports
-        SQLITE_BUSY if its source has a write transaction.
+        Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
+        each database and abort it after one step. That step reports SQLITE_BUSY if the database has
+        a write transaction.
         """
 
         def stop(status: int, _remaining: int, _total: int) -> None:

@@ -2,14 +2,15 @@
 
 I1  An offset is the (epoch, sequence number) of the frame that currently stores an item. Offsets
     are unique. A moved item keeps its id but gets a new offset.
-I2  `Sequencer.in_order` returns items in ascending offset order. Only delayed items are delivered
-    out of order, so it moves them to the tail of the queue, where they get new offsets. If there is
-    no space for the move, an item that has not been overtaken keeps its offset and is returned.
+I2  `Sequencer.in_order` returns items in ascending offset order. An item is *overtaken* once an
+    item with a higher offset has been returned. The queue delivers only delayed items out of order,
+    so `in_order` moves them to the tail, where they get new offsets. If there is no space for the
+    move and the item has not been overtaken, it keeps its offset and is returned.
 I3  An item that the sink rejects stays in the queue until there is space for its dead letter, and
-    later items overtake it. `Sequencer.in_order` never returns that item again. Its offset may be
-    below the sink offset by then, so the caller would ack it as if it had been sent.
-I4  Any other item that was overtaken without being sent is moved to the tail too. An item can be in
-    that state after a power cut has undone its ack.
+    later items overtake it. `in_order` never returns that item again. If it did, the caller would
+    see an offset below the sink offset, and would ack the item as if it had been sent.
+I4  Any other item that was overtaken without being sent is moved to the tail too. This can happen
+    if an item was acked without being sent, and a power cut then undid the ack.
 """
 
 from __future__ import annotations
@@ -125,9 +126,9 @@ class Sequencer:
     def _admit(self, item: Item[Any]) -> bool:
         offset = self._offsets.of(item)
         if _is_delayed(item) or (offset <= self._last and not self._was_sent(offset)):
-            # Move a delayed item to the tail even if no later item has been sent yet. If the item
-            # stayed in place and the sink offset passed it, a consumer that restarts after a crash
-            # could not tell whether the item had been sent.
+            # Move a delayed item to the tail, even if no later item has been sent yet. Suppose that
+            # it stayed in place, the sink offset moved beyond it, and the consumer crashed. The
+            # next consumer could not tell whether the item had been sent or skipped.
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:

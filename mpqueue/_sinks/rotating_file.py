@@ -24,15 +24,21 @@ In synced mode, F is flushed after step 2, the checkpoint after step 3, and the 
 rename. Otherwise a power cut may lose or duplicate entries.
 
 Other programs, such as logrotate, may move, truncate, replace or append to F. This is detected
-before each batch, by a change of the inode or the size. Entries that they remove are not written
-again, with one exception: if F was replaced by an older copy or lost its end, P is moved back. If
-entries contain their positions, P becomes that of the last entry of F. If F has the same first line
-but no complete entry, P returns to its value from before F's first entry. Without positions, such a
-file is recognized by having the same first line and fewer lines, and the caller computes P. The
-same check is applied to the previous F after a rotation, if that file is still open or has a number
-or date added to its name. It is recognized by its inode or, if F was copied, compressed or
-replaced, by its first line. If F was emptied in place and no such copy is found, entries that were
-written between a copy and the truncation may be lost, so the caller decides whether to reset P.
+before each batch, by a change of the inode or the size. Entries that they remove are normally not
+written again. The exception is that F loses its last entries, for example because it is replaced by
+an older copy. P is then moved back, so that those entries can be written again:
+
+- If entries contain their positions, P becomes the position of the last entry that remains. If F
+  still has its first line but no complete entry, P returns to its value from before that line.
+- If entries do not contain their positions, the loss is detected because F has the same first line
+  as before but fewer lines. The caller computes P from the number of lost lines.
+
+After another program has rotated F, the rotated file is checked for lost entries in the same way.
+It can be found if it is still open, or if its name is that of F with a number or date added. It is
+recognized by its inode, or by its first line if it is a copy, which may be compressed.
+
+If F was emptied in place and no copy is found, there is no way to check whether entries were lost.
+The caller then decides whether to reset P.
 """
 
 from __future__ import annotations
@@ -108,7 +114,8 @@ class RotatingFile:
 
         Args:
             path: The file to append to.
-            queue: The queue's UUID. By default, the position of another queue is ignored.
+            queue: The queue's UUID. If the checkpoint was written for another queue, its position
+                is ignored, unless `resume` decides otherwise.
             synced: Whether each batch is flushed to disk.
             max_bytes: Rotate before an entry that would make the file larger than this, unless the
                 file is empty. None disables rotation.
@@ -248,7 +255,11 @@ class RotatingFile:
         self._append(lines, last)
 
     def _require_position(self, last: Position) -> None:
-        """Raise if the file has lost its last entries, because later ones would hide that loss."""
+        """Raise OSError if `position` has moved back from `last`, because the file lost entries.
+
+        Writing later entries would advance the position again, and the lost ones would never be
+        rewritten.
+        """
         if self._position != last:
             raise OSError(errno.ESTALE, "the file has lost its last entries", self.path)
 
@@ -399,7 +410,11 @@ class RotatingFile:
             self._check_end(self._fd)
 
     def _check_rotated_copy(self) -> None:
-        """Move `position` back if an incomplete copy of the file was rotated in its place."""
+        """Look for a rotated copy of the file, and move `position` back if the copy lacks entries.
+
+        This covers rotation by copying, such as logrotate's copytruncate. If the file was emptied
+        and no copy is found, warn or let `on_emptied` decide.
+        """
         if not self._head or (self._file is not None and self._is_original(self._file)):
             return
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
@@ -424,7 +439,10 @@ class RotatingFile:
         return False
 
     def _check_copy(self, name: str) -> bool:
-        """Return whether a file has the recorded first line. If so, check it for lost entries."""
+        """Return whether the file `name` is a copy of the data file, judging by its first line.
+
+        If it is a copy and lacks the last entries, move `position` back.
+        """
         try:
             fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except (FileNotFoundError, PermissionError):
@@ -465,7 +483,7 @@ class RotatingFile:
         return True
 
     def _is_original(self, file: descriptors.Descriptor) -> bool:
-        """Return whether an open file still has a name and the recorded first line."""
+        """Return whether an open file has not been deleted and still starts with the same line."""
         if file.closed or not os.fstat(file.fileno()).st_nlink:
             return False
         return _hash_head(file.fileno()) == self._head
@@ -500,10 +518,11 @@ class RotatingFile:
             self._start = (0, 0) if found else self._position
 
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
-        """Limit `position` to the last entry of a file, and return whether an entry was found.
+        """Move `position` back to the last entry of a file, and return whether it has any entry.
 
-        `is_copy` states that the file has the recorded first line. If such a file has no entry, it
-        has lost all of them.
+        `is_copy` is true if the file starts with the same line as the data file did. If such a copy
+        has no complete entry, all of its entries were lost, and `position` returns to the value
+        that it had before the first of them.
         """
         if self._position_of is None or self.position is None:
             return False

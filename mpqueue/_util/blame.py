@@ -17,9 +17,11 @@ _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 def is_shared(error: object, depth: int = 0) -> bool:
     """Return whether `error` may be ending the blocks of several items.
 
-    This is the case if an `ExitStack` exits the block. It is also the case for a cancellation or
-    any other BaseException that is neither an Exception nor SystemExit, if no asyncio loop is
-    running or another task is being canceled.
+    This is the case if an `ExitStack` exits the block, because the stack may hold other items.
+
+    It is also the case for a cancellation that may affect several tasks. That is assumed if another
+    asyncio task is being canceled too, or if no asyncio loop is running, as under Trio. Every
+    exception other than an Exception or SystemExit is treated as a cancellation.
 
     Args:
         error: The exception that is ending the block.
@@ -31,7 +33,8 @@ def is_shared(error: object, depth: int = 0) -> bool:
         return False
     if (loop := running_loop()) is None:  # Another library, such as Trio, has canceled the work.
         return True
-    # A timeout cancels one task, but a task group cancels all of its tasks when one of them fails.
+    # Check whether another task is being canceled too. A timeout cancels only this task, but a task
+    # group cancels all of its tasks when one of them fails.
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
     return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)

@@ -64,7 +64,8 @@ def capture(depth: int) -> Stack:
             # generator, so search the objects that it refers to.
             link = next((x for x in gc.get_referents(link) if type(x) is AsyncGeneratorType), None)
             continue
-        # The last referent of a suspended coroutine is the exception that it is handling, if any.
+        # Find the exception that the suspended coroutine is handling, if any. gc.get_referents()
+        # lists it last.
         if isinstance(last := gc.get_referents(link)[-1], BaseException):
             error = last
         if isinstance(link, CoroutineType):
@@ -73,8 +74,8 @@ def capture(depth: int) -> Stack:
             frame, link = link.ag_frame, link.ag_await
         if frame is not None:
             frames.insert(end, frame)
-    # Store the task's exception state on the first call and reuse it afterward, because a later
-    # failure of the task does not interrupt the work in this thread.
+    # Report the exception that the task was handling when this function was first called for this
+    # executor call. If the task fails later, the work in this thread continues and is not affected.
     return Stack(frames, task, vars(future).setdefault("_mpqueue_error", error))
 
 
@@ -111,7 +112,8 @@ def task_cancellations() -> int:
 def _awaiting_task(future: Any, timeout: float) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
-    The executor can start the call before the task has wrapped the future and suspended itself.
+    The executor can start the call before the task has begun to await the future, so wait up to
+    `timeout` seconds for that to happen.
     """
     deadline = time.monotonic() + timeout
     while (wrapper := _wrapper(future)) is None:

@@ -132,8 +132,9 @@ class Descriptor:
 
     def __init__(self, fd: int, path: str | os.PathLike[str]) -> None:
         """Take ownership of `fd`. `path` is used in error messages."""
-        # The I/O signal number has no effect without O_ASYNC. It serves as a tag that
-        # distinguishes this open file description from others of the same file.
+        # Tag the open file by setting its I/O signal number, which has no other effect without
+        # O_ASYNC. The tag reveals if other code closes `fd` and reopens the same file under the
+        # same number.
         fcntl.fcntl(fd, fcntl.F_SETSIG, next(_TAGS))
         self._fd, self._path, self._identity = fd, path, _identify(fd)
         self._closer = weakref.finalize(self, _close, fd, self._identity)

@@ -13,10 +13,14 @@ import sys
 
 RUN_ID_VARIABLE = b"MPQUEUE_EXEC"
 
-# Each input line toggles the registration of a process group, and 0 requests a clean exit. A
-# subprocess that started just before the consumer died may be unregistered, so the reaper also
-# searches /proc for a run ID in the environment. It searches twice, because the environment of a
-# new process becomes visible slightly after exec closes that process's copy of the pipe.
+# The reaper's program. Each input line is the ID of a process group, which is registered, or
+# unregistered if it was already registered. The line "0" makes the reaper exit without killing
+# anything.
+#
+# The consumer can die after starting a subprocess but before registering it. To find such a
+# subprocess, the reaper also searches /proc for processes with this run's ID in their environment.
+# It repeats the search after 0.1 seconds, because the environment of a process that is still in
+# exec is not visible yet.
 _SCRIPT = """
 import os, signal, sys, time
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -50,7 +50,8 @@ class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
         self.prune_at = 2 * len(self) + _PRUNE_MIN
 
 
-# The thread's ID is stored too, because a thread can run in a copy of another thread's context.
+# The puts of the current thread, as (thread ID, puts). A thread can inherit a copy of another
+# thread's context, and the ID reveals that the inherited puts are not its own.
 _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
 
 
@@ -73,7 +74,10 @@ def record_append(entries: list[Any]) -> None:
 
 
 def recorded(function: F) -> F:
-    """Make a call of the coroutine function count as a put until its outcome is received."""
+    """Decorate an async put method, so that each call counts as an unfinished put.
+
+    The put is finished once the application has received its result or exception.
+    """
     import asyncio
     import inspect
 
@@ -82,7 +86,9 @@ def recorded(function: F) -> F:
         try:
             return await function(*args, **options)
         except Exception:
-            # If the put is a task of its own, the application may never retrieve the exception.
+            # If the put runs as a separate task, as with create_task(q.put(...)), the application
+            # may never see this exception. Treat the put as unfinished until the exception is
+            # retrieved.
             task: Any = call_stack.running_loop() and asyncio.current_task()
             if task and getattr(task.get_coro(), "cr_code", None) is sys._getframe().f_code:
                 if len(puts) >= puts.prune_at:
@@ -102,7 +108,7 @@ def recorded(function: F) -> F:
         puts[-number] = number, object, _NOT_AWAITED  # A negative key cannot be an id().
         return run(puts, number, args, options)
 
-    # Libraries such as unittest.mock must still recognize a coroutine function.
+    # Mark the wrapper as a coroutine function, because libraries such as unittest.mock check that.
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(start)
     else:
@@ -111,7 +117,11 @@ def recorded(function: F) -> F:
 
 
 def _keep(task: Any, seconds: float = 0.01) -> None:
-    """Keep a failed task alive, but not forever, because asyncio logs it only when it is freed."""
+    """Keep the task of a failed put alive for a limited time, until its exception is retrieved.
+
+    refuse_uncommitted() can see the failure only while the task exists. The time is limited because
+    asyncio logs an unretrieved exception only when the task is freed.
+    """
     if task._log_traceback and seconds < _KEEP_SECONDS:
         task.get_loop().call_later(seconds, _keep, task, 2 * seconds)
 

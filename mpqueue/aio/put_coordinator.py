@@ -35,10 +35,11 @@ class PutCoordinator:
         self._flushing = False
 
     def join(self, deadline: float | None) -> asyncio.Future[None]:
-        """Return a future that completes when all earlier puts have left. Pass it to `leave` later.
+        """Add a put to the line of waiting puts, and return a future that completes on its turn.
 
-        The future raises Full if `deadline` has passed and the first put is waiting for free space.
-        An earlier put that is merely slow does not make it fail, because the queue is not full.
+        The caller must later pass the future to `leave`. The future raises Full if `deadline` has
+        passed and the first put in the line is waiting for free space. If the first put is merely
+        slow, the future keeps waiting, because the queue is not full.
         """
         turn = self.loop.create_future()
         timer = None
@@ -57,7 +58,8 @@ class PutCoordinator:
         self._expired.discard(turn)
         if was_first:
             self._full = None
-            # If the next put has already given up, it passes the turn on when it leaves.
+            # Wake the next put, unless it was canceled or has timed out. In that case, it will call
+            # leave() itself and wake the put after it.
             if self.turns and not (following := next(iter(self.turns))).done():
                 following.set_result(None)
 

@@ -274,7 +274,8 @@ class AsyncQueue(Generic[T]):
                     coordinator.report_full(error)
         finally:
             if job is not None and not job.done():
-                # Keep the turn until the thread ends, because it may still publish the item.
+                # The thread may still add the item, so make later puts wait until the thread ends.
+                # Otherwise their items could overtake this one.
                 job.add_done_callback(leave)
             else:
                 leave(job)

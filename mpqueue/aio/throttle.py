@@ -22,7 +22,10 @@ class Throttle:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     def admit(self) -> bool:
-        """Count a call, and return whether it is within the limit. If not, await `wait()`."""
+        """Count a call, and return whether it is within the limit.
+
+        If the result is False, the caller must await `wait()` before it continues.
+        """
         self._left -= 1
         return self._left >= 0
 

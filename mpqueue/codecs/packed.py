@@ -126,7 +126,8 @@ class Msgspec(Base, Generic[T]):
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
         if received != value:
-            # When decoding, msgspec silently drops undeclared fields and rounds integers to floats.
+            # Check that decoding loses nothing, because msgspec silently drops undeclared fields
+            # and rounds integers to floats.
             if (kept := self._encode(received)) != body:
                 _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
             _check_same(value, received)
@@ -168,8 +169,8 @@ def _check_fields(sent: object, received: object) -> None:
                 )
             _check_fields(field, received[name])
     elif isinstance(sent, list) and isinstance(received, list):
-        # The decoded set can have fewer elements than were sent. Cycle through them, so that every
-        # element that was sent is checked.
+        # If the list was decoded as a set, duplicates were removed and `received` is shorter.
+        # Repeat its elements, so that every element of `sent` is still checked.
         for pair in zip(sent, itertools.cycle(received)):
             _check_fields(*pair)
     elif isinstance(sent, int) and isinstance(received, float) and float(sent) != sent:
@@ -182,7 +183,8 @@ def _check_fields(sent: object, received: object) -> None:
 def _check_same(sent: Any, received: Any) -> None:
     """Raise ValueError if decoding has changed a part of `sent`, at any depth.
 
-    Plain values may take the declared type, as when a dict becomes a struct or a list a set.
+    Conversion to the declared type is not a change. For example, a dict may be decoded as a struct,
+    or a list as a set.
     """
     if (names := _field_names(sent)) is not None:
         if type(received) is not type(sent):
@@ -190,7 +192,8 @@ def _check_same(sent: Any, received: Any) -> None:
         for name in names:
             _check_same(getattr(sent, name, None), getattr(received, name, None))
     elif isinstance(sent, dict) and isinstance(received, dict):
-        # Match entries by key, or by position if the key was converted. JSON has no numeric keys.
+        # Pair each entry with the decoded entry that has the same key. If there is none, pair it by
+        # position, because the key may have been converted: JSON stores the key 1 as "1".
         for (key, field), other in zip(sent.items(), itertools.cycle(received)):
             kept = key if key in received else other
             if not isinstance(key, int | float) and not isinstance(kept, int | float):

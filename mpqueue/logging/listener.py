@@ -41,7 +41,8 @@ _NO_HANDLERS: frozenset[int] = frozenset()
 _NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-# Database drivers (PEP 249) and network clients share these names but no base class.
+# The names of exception classes that suggest an outage. They are matched by name because each
+# database driver (PEP 249) and network client defines its own classes.
 _OUTAGE_NAMES = ("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError")
 
 
@@ -56,8 +57,9 @@ class QueueListener(logging.handlers.QueueListener):
 
     During an outage, such as a full disk or a lost connection, a record is retried indefinitely.
     A record that is itself unwritable, for example because it is too long or lacks a field of the
-    format, is dead-lettered after `max_attempts` attempts and reported to the handlers. An item
-    that is not a log record is shown in a record of the logger `mpqueue.logging`.
+    format, is dead-lettered after `max_attempts` attempts and reported to the handlers. If an
+    item is not a log record, the handlers instead receive an ERROR record from the logger
+    `mpqueue.logging` that quotes its body.
 
     Args:
         queue: An open queue, or a path that `start()` opens and `stop()` closes.
@@ -298,9 +300,9 @@ class QueueListener(logging.handlers.QueueListener):
                 attempt = self._write(item, written)
                 errors, written = attempt.errors, attempt.written
             stopping = self._stopping.is_set()
-            # While the listener is stopping, a record gets only one attempt. If the previous record
-            # failed too, do not dead-letter this one, because an outage could otherwise dead-letter
-            # the whole backlog.
+            # While the listener is stopping, a record can be dead-lettered after one attempt, but
+            # not if the previous record failed too. Consecutive failures suggest an outage, which
+            # would otherwise turn the whole backlog into dead letters.
             exhausted = not self._previous_failed if stopping else attempts >= self._max_attempts
             if errors and exhausted and not self._is_outage(item, errors, written):
                 if any(map(_may_be_outage, errors)):  # Retry, in case an outage has just ended.
@@ -336,11 +338,11 @@ class QueueListener(logging.handlers.QueueListener):
     def _is_outage(
         self, item: mpqueue.Item, errors: list[BaseException], written: frozenset[int]
     ) -> bool:
-        """Return whether the errors mean that a destination is unavailable, whatever the record.
+        """Return whether the errors come from an unavailable destination, not from this record.
 
-        A full disk or queue always counts as an outage. A server that rejects one record raises
-        OSError just as an unreachable server does, so the failing handlers are probed with a short
-        message.
+        A full disk or queue always counts as an outage. Other errors can be ambiguous: OSError is
+        raised both if a server is unreachable and if it rejects one record. To tell these apart,
+        send a short test message to the failing handlers. If that fails too, it is an outage.
         """
         if not any(map(_may_be_outage, errors)):
             return False

@@ -274,7 +274,8 @@ def flush(attempts: list[Attempt]) -> set[int]:
         finally:
             _end(thread, attempt)
         _refuse_asynchronous(attempt)
-        # A handler that failed on the last record may have discarded its whole buffer.
+        # Do not count a handler as flushed if it failed on the last record, because it may have
+        # discarded its whole buffer then. A QueueHandler has no buffer to discard.
         unbuffered = isinstance(handler, logging.handlers.QueueHandler)
         if not attempt.errors and (unbuffered or key not in attempts[-1].failed):
             flushed.add(key)
@@ -325,12 +326,14 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         attempt = _attempts.get(threading.get_ident())
         if attempt is None:
             return method(record)
-        # A retry may skip a handler only for the record that came from the queue, not for a record
-        # that another handler logs meanwhile. The queued record and its copies are recognized by
-        # their creation time.
+        # Determine whether this is the record from the queue, or a copy of it, by comparing
+        # creation times. A retry skips the handlers that have already written that record, but they
+        # must still receive any new record that another handler logs.
         is_current = attempt.record and getattr(record, "created", None) == attempt.record.created
-        # Another record also carries the queued message if the listener itself passes it, or if it
-        # quotes that message. Any remaining record is one that a handler logs for its own purposes.
+        # Detect a record that a handler logs for its own purposes, such as a debug message. Its
+        # failure must not count against the queued record. A record is not of that kind if it is
+        # the queued record, quotes the queued message, or comes from a handler that is writing out
+        # its buffer.
         if attempt.nested and not (
             is_current or attempt.buffering or _quotes(record, attempt.record)
         ):
@@ -339,8 +342,9 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
             return _handle_unrelated(attempt, method, record)
         if is_current and key in attempt.skipped:
             return True
-        # If another handler called this one, flush it now instead of at the end of the batch. A
-        # retry after a failed flush would skip the calling handler and never reach this one.
+        # Decide whether the flush can wait until the end of the batch. It cannot if another handler
+        # called this one. If the late flush failed, the retry would skip the calling handler, which
+        # had succeeded, and so the record would never reach this handler again.
         defer = (
             policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
         )
