@@ -198,8 +198,9 @@ class Inbox:
                 before = uncommitted.puts_started()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
-                # Refuse to commit while a put is unfinished, unless the block has settled an item.
-                # An acked item is never redelivered, so its effect must be committed.
+                # Roll back if the block left a put unfinished. Skip this check if the block has
+                # settled an item, because an acked item is never redelivered and its effect must be
+                # committed.
                 if not any(item.settled for item in held):
                     uncommitted.refuse_uncommitted(before)
                 if 0 < pending.reached < len(pending):
@@ -233,8 +234,10 @@ class Inbox:
         """Make this thread's puts raise if the inbox would later discard them as duplicates."""
 
         def check(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
-            # An ID that the application chose may be passed on to another queue. A generated ID
-            # may not, because the application cannot know that a returning copy is a duplicate.
+            # Refuse a put into this same queue that has the `once-id` of an item being processed. A
+            # put into another queue is refused only if mpqueue generated that ID, which the
+            # `once-check` header shows. The copy could later come back to this queue, and the
+            # application would not expect the inbox to discard it.
             same_queue = queue._files_uuid == self._consumer.queue._files_uuid
             if (same_queue or _CHECK in headers) and _once_id(body_of(body), headers) in identities:
                 raise ValueError(
@@ -334,9 +337,10 @@ class Inbox:
         now = self._consumer.queue.stats()
         self._consumer.checkpoint()
         queue, table = self._consumer.queue._files_uuid, self._table
-        # A marker is deleted once the floor reaches its `settled_below`. One slow item can keep the
-        # floor from advancing for a long time. If the queue cannot contain a copy of an item, set
-        # `settled_below` to 0, so that its marker is deleted at once.
+        # A marker is deleted once all items below the sequence number in its `settled_below` column
+        # are resolved. Normally that covers every item now in the queue, because one may be a copy
+        # of the acked item. One slow item can therefore keep markers for a long time. If the acked
+        # item cannot have a copy, store 0, so that its marker is deleted at once.
         acked = [
             (0 if each.unique else now.next_seq, queue, each.key)
             for each in self._acked

@@ -33,7 +33,7 @@ from mpqueue.pipeline import _with_identity
 
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
-# A SQLite token. The group is empty for a comment.
+# Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
 _TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
@@ -41,8 +41,9 @@ _LOCK_POLL_S = 0.05
 _WATCH_CHECK_S = 10.0
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
 _INCOMPLETE = {
-    # Dropping a watched table drops its triggers, but its `_conflicts` helper table remains. A
-    # helper table that no trigger uses therefore indicates a recreated table.
+    # Find the watched tables that were dropped and created again. Dropping a table drops its
+    # triggers, but leaves the `_conflicts` helper table that watch() created for it. So look for
+    # helper tables that no trigger uses.
     "sqlite": "SELECT watched.name FROM main.sqlite_master AS watched, main.sqlite_master AS "
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
@@ -190,8 +191,8 @@ class Outbox:
         ]
         if not columns:
             raise ValueError(f"there is no table {table} to watch; create it first")
-        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. With any other
-        # encoding, store the body as TEXT, which the relay encodes as UTF-8.
+        # Bodies must be UTF-8, but a cast to BLOB uses the database's encoding. If that is not
+        # UTF-8, store the body as TEXT instead, and let the relay encode it as UTF-8.
         encoding = _database.text(self._database.read("PRAGMA encoding")[0][0])
         body_type = "BLOB" if encoding == "UTF-8" else "TEXT"
 
@@ -230,8 +231,9 @@ class Outbox:
             f"DELETE FROM {saved}"
         )
         forget = f"DELETE FROM {saved} WHERE ({old}) = ({copy})"
-        # After a schema change, these triggers could omit columns or deletes. SQLite cannot run a
-        # trigger on such a change, so each write checks the schema and aborts if it differs.
+        # After a schema change, these triggers could omit new columns or miss deleted rows. SQLite
+        # has no triggers for schema changes, so each write to the table checks the schema and
+        # aborts if it has changed.
         schema = (
             f"FROM sqlite_master WHERE tbl_name = '{table}' COLLATE NOCASE "
             "AND (type = 'table' OR type = 'index' AND sql LIKE 'CREATE UNIQUE%')"
@@ -323,9 +325,9 @@ def _conflicts(
                 terms[-1] += token
             depth += (token == "(") - (token == ")")
         where = "".join(token for token in tokens if token.upper() != "WHERE").strip() or "1"
-        # An expression may raise for rows that its index excludes, so the WHERE clause is tested
-        # first. The test uses a copy of NEW, because NEW lacks the columns' type affinity and could
-        # give a different result.
+        # For a partial index, test the WHERE clause first, because the indexed expression may raise
+        # an error for rows that the index excludes. Test a copy of NEW that is stored in a table.
+        # NEW itself lacks the columns' type affinity, so it could compare differently.
         row = f'{candidate} AS "{table}" WHERE {where}' if guarded else f"(SELECT {new})"
         equal = [f"({term}) = (SELECT {term} FROM {row})" for term in terms]
         conditions.append(" AND ".join([f"({where})", *equal]))

@@ -23,8 +23,9 @@ from django.utils import timezone
 from mpqueue._core.queue import Queue
 from mpqueue.django import discovery, validation
 
-# Django creates a backend for each thread and ASGI request, so the handles are kept here instead.
-# There is no lock, because a fork could leave it locked in the child.
+# The open queues of this process. They are not kept in Backend objects, because Django creates one
+# for each thread and ASGI request. No lock guards this dict, because a fork could leave the lock
+# held in the child.
 _handles: dict[tuple[str, str], Queue[Any]] = {}
 
 
@@ -55,7 +56,8 @@ class Backend(BaseTaskBackend):
     supports_priority = False
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
-        # Django validates each task against QUEUES on import, which can precede the system checks.
+        # Check the types of the settings now instead of in Django's system checks. Django already
+        # uses QUEUES when a task is imported, which can happen before those checks run.
         validation.require_types(alias, params)
         super().__init__(alias, params)
         self._params = params
@@ -114,7 +116,8 @@ class Backend(BaseTaskBackend):
             message["run_after"] = task.run_after.timestamp()
             delay = max(0.0, message["run_after"] - time.time())
         self.get_queue(task.queue_name).put_nowait(message, delay=delay)
-        # An error in a receiver must not make the caller believe that the task was not enqueued.
+        # send_robust() catches exceptions from signal receivers. If one propagated, the caller
+        # would believe that the task was not enqueued.
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 

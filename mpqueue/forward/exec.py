@@ -93,8 +93,9 @@ class Command:
     def _run(self, data: bytes) -> int:
         """Run the command with `data` as its input, and return its exit status."""
         self._reaper = self._reaper or ProcessReaper()
-        # Keep the read end open to see what the command leaves in the pipe. EPIPE would reveal
-        # unread input only if the batch is larger than the pipe's buffer.
+        # Keep the pipe's read end open in this process, to measure how much input the command
+        # leaves unread. Relying on EPIPE would not work, because writing a batch that fits in the
+        # pipe's buffer succeeds even if the command reads nothing.
         read_fd, write_fd = os.pipe()
         with FileIO(read_fd) as source, FileIO(write_fd, "w") as pipe:
             code, unwritten = self._execute(self._reaper, source, pipe, data)
@@ -119,8 +120,9 @@ class Command:
             stdin=source,
             env={**os.environb, RUN_ID_VARIABLE: reaper.run_id},
             process_group=0,
-            # The child must keep the pipe of the reaper process open until it calls exec(), which
-            # closes that pipe.
+            # If this process dies, the reaper's pipe closes and the reaper kills every process
+            # whose environment has the run ID. The child has that environment only after exec().
+            # Let it inherit the pipe until then, so that the reaper does not search too early.
             close_fds=False,
         )
         try:

@@ -57,7 +57,8 @@ class Feed:
     def prefetch(self) -> None:
         """Reserve the next batch without waiting, if the current one has `max_items` items.
 
-        Such a batch indicates a backlog. A queue error or OSError is saved for `take()` to raise.
+        A full batch suggests that more items are waiting. If reserving raises a queue error or
+        OSError, the error is saved for `take()` to raise.
         """
         backlog = self._current and len(self._current.items) == self._max_items
         if backlog and self._prefetched is None:

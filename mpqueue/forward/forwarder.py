@@ -94,7 +94,9 @@ class Forwarder:
     loss_events: int = 0
     """The number of times that corrupt data in the queue was skipped."""
 
-    # The exceptions after which the caller reports `lost`. After any other, the next run does.
+    # If run() ends with one of these exceptions, its caller still reports `lost` to the user. After
+    # other exceptions except SinkLost, the count stays in the state file for the next run to
+    # report.
     _reported_after: tuple[type[BaseException], ...] = ()
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.

@@ -31,10 +31,11 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 
 
 def next_to_send(queue: Queue[Any], rejected: int) -> Position:
-    """Return the position of the next item that the forwarder will send without moving it.
+    """Return the position of the next item that the forwarder will send from its current place.
 
-    Delayed items are ignored, and so are the rejected items, whose sequence numbers are at most
-    `rejected`. If no other item is queued, return the position of the next put.
+    This excludes delayed items, which are moved to the end of the queue before they are sent. It
+    also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
+    If no other item is queued, return the position that the next put will get.
     """
     stats = queue.stats()
     with reader.inspect(queue.path) as view:
@@ -61,10 +62,10 @@ def newest_resolved(queue: Queue[Any]) -> Position:
 
 
 def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[Span]:
-    """Return SUMMARY spans that cover every item in (after, until].
+    """Return ledger spans that mark every item in (after, until] as possibly sent.
 
-    Recovery skips many sequence numbers when it begins an epoch. The spans omit each such range
-    that a remaining segment records.
+    Recovery skips many sequence numbers when it begins an epoch, and no item has those numbers. The
+    spans leave out a skipped range if the header of a segment that still exists records it.
     """
     spans: list[Span] = []
     everything = Span(after + 1, until, offset_of(until)[1], Kind.SUMMARY)
@@ -123,8 +124,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     epoch, last_seq = state.offered
     limit = position_of(state.offered)
     start = max(ledger.end, position_of((epoch, max(state.seq, state.since))))
-    # Start `unresolved` at the end of the epoch's items. The sequence numbers from there on were
-    # never assigned, or their items were lost in the power cut.
+    # `unresolved` will be the position of the first item that is not acked. Its initial value is
+    # the position after the epoch's last item. Higher sequence numbers in that epoch were never
+    # assigned, or their items were lost in the power cut.
     unresolved = min(
         [position_of((epoch, queue.stats().next_seq))]
         + [

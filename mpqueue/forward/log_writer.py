@@ -1,14 +1,19 @@
 """The forwarder that `mpqueue logd` runs, which writes each item as text to a rotating file.
 
-It keeps its ledger in the file `logd`, so it and `mpqueue forward` are ordinary consumers to each
-other. It never refuses a file, because a repeated line is harmless compared with a stopped log.
+Its ledger is in the queue's file `logd`, separate from the ledger of `mpqueue forward`. Each of the
+two commands therefore treats the other like any other consumer. Unlike `mpqueue forward`, logd
+keeps writing if the log file does not match the ledger, because repeating a line is better than
+stopping the log.
 
-I1  The ledger contains only the records at the end of the current log. If it does not explain the
-    position in the file's checkpoint, it is cleared, and every queued item is written. It is kept
-    if the same log's checkpoint has no position, because the log has then lost every record.
-I2  If the file has lost N lines, its position moves back over the last N records in the ledger,
-    which the forwarder then rewrites or counts as lost. Lines that these records do not account
-    for are counted as lost.
+The log file has a checkpoint, which stores the position of the last record that was written.
+
+I1  The ledger contains only the records at the end of the current log. If the checkpoint's position
+    does not match the ledger, the ledger is cleared, and every queued item is written. The
+    exception is a checkpoint of the same log that has no position. That log has lost every record,
+    so the ledger is kept to identify them.
+I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
+    The forwarder writes them again, or counts them as lost if it cannot. If these records have
+    fewer than N lines in total, the remaining lines are counted as lost.
 """
 
 from __future__ import annotations
@@ -147,7 +152,8 @@ class LogWriter(Forwarder):
                 super().run(**options)
         finally:
             self._file.release()
-        # Items that an earlier run could not dead-letter are dead-lettered without being decoded.
+        # Set `undecodable` if this run may have dead-lettered items that an earlier run failed to
+        # decode. This run does not try to decode those items again, so _reject() does not set it.
         self.undecodable |= bool(self.dead and self._state.state.rejected)
 
     def _open_state(self) -> StateFile:
@@ -162,7 +168,10 @@ class LogWriter(Forwarder):
         return reconciler
 
     def _resume(self, uuid: str, last: Offset) -> Offset:
-        """Return the position of a file whose checkpoint has this UUID and position (I1)."""
+        """Return the offset after which to resume writing, or (0, 0) to start over (I1).
+
+        `uuid` and `last` are the queue UUID and the offset in the log file's checkpoint.
+        """
         file, ledger, position = self._state, self._state.ledger, position_of(last)
         address, origin = address_of(self._file), self._offsets.first_epoch
         if file.state.origin < origin:  # The original queue may not have written these records.
@@ -171,7 +180,8 @@ class LogWriter(Forwarder):
         inherited = any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
         same_log = file.state.sink == address and (inherited or uuid == self._queue.uuid)
         if uuid == self._queue.uuid:
-            # If the file has lost every record in the ledger, its position is just before them.
+            # The position also matches if it directly precedes a record in the ledger. That happens
+            # if the file has lost all of the ledger's records.
             rewound = file.state.sink == address and ledger.kind_at(position + 1) is not None
             explained = recorded or rewound
         else:
@@ -181,15 +191,16 @@ class LogWriter(Forwarder):
             rejected = file.state.rejected
             self._clear_ledger()
             file.state = file.state._replace(rejected=rejected)
-        # The reconciler must treat this as the same sink, even if the file or the queue has moved.
+        # Save the current paths of the log file and the queue. If either has moved, the reconciler
+        # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
         return last if explained else (0, 0)
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # A negative receipt means that lost records are still to be rewritten. Only the previous
-        # checkpoint shows which ones, so all records are counted.
+        # A negative receipt means that the log has lost records that were not yet written again.
+        # Only the previous checkpoint showed which ones, so count every confirmed record as lost.
         lost = self._count_records(0, file.ledger.confirmed) if file.state.receipt < 0 else 0
         file.clear()
         self._count_as_lost(lost)
@@ -214,7 +225,11 @@ class LogWriter(Forwarder):
         return sum(span.records for span in self._state.ledger.between(after, until))
 
     def _count_as_lost(self, lost: int) -> None:
-        """Add to the loss count, and sync the state before the checkpoint can hide the loss."""
+        """Add `lost` to the count of lost records, and sync the state file.
+
+        The count must be on disk before the log's checkpoint is updated, because the new checkpoint
+        no longer shows that lines are missing.
+        """
         file, state = self._state, self._state.state
         file.save(state._replace(lost=state.lost + lost, unreported=state.unreported + lost))
         file.sync()

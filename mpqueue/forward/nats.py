@@ -1,47 +1,21 @@
 """The NATS JetStream sink, for `nats://HOSTS` and `tls://HOSTS`.
 
-Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH, so the
-server drops late duplicates from an abandoned connection. The server compares ids across subjects
-and acknowledges duplicates as stored. The hash of the subject, time and body prevents it from
-dropping a different item with the same offset. Ids without a hash are also recognized.
+Records are published to the subject `mpq.NAME.UUID` with the message id UUID:EPOCH:SEQ:HASH. The
+server drops a message whose id it has recently seen on any subject, but still acknowledges it as
+stored. This removes late duplicates from an abandoned connection. HASH covers the subject, enqueue
+time and body, so that a different item with the same offset is not dropped. Ids without a hash are
+also recognized.
 
-A batch is pipelined, so a leader election or a nearly full stream can leave a gap in it. Each
-message therefore carries the offset of its predecessor in the `Mpq-After` header, which links the
-messages into a chain. The sink offset is that of the last message before the first gap in the
-chain. Messages after a gap are resent, and the server deduplicates them within `duplicate_window`.
-Near the stream's limits, messages are sent one at a time to avoid gaps.
+The messages of a batch are sent without waiting for each reply. After a leader election, or in a
+nearly full stream, the server may therefore store a message but miss an earlier one. To reveal such
+gaps, each message names its predecessor, which links the messages into a "chain". See `nats_chain`.
+To detect that the stream has lost messages that it had confirmed, the forwarder saves a "receipt",
+which describes the stream at the last confirmation. See `nats_receipt`.
 
-Retention limits and consumers also break the chain by removing messages. Two mechanisms distinguish
-such removals from data loss:
-
-- The first and last messages of a batch are sent only after all earlier ones are confirmed. They
-  carry the `Mpq-Whole` header, which states that every earlier message was stored.
-- The forwarder saves a receipt, which combines the highest stream sequence number of any confirmed
-  message with a hash of the stream's creation time. If the stream has not reached that number, has
-  a different message there, or has a different creation time, it was rolled back or recreated.
-
-The stream shows no trace of a rollback after which other publishers refilled it and readers drained
-it. The receipt therefore also has a hash of the server's id, which changes at every restart. If the
-confirmed message is gone from an unreplicated stream and the id has changed, the operator
-must choose whether to resend. The hash is cleared once the same server has removed the message.
-
-A power cut can also remove earlier messages and keep later ones, because the server stores them in
-separate files. The receipt therefore has the number of messages that the stream has ever removed.
-If that number changes across a possible restart, the chain is checked at every removed message. A
-client cannot see the restarts in a cluster, so every connection there follows a possible restart.
-A gap among unconfirmed messages is resent, and one among confirmed messages requires a choice. In a
-cluster, missing oldest messages count as removed by readers, because a failover must not stop the
-forwarder. While the messages after a gap are resent, the receipt has a flag that makes it the only
-source of the sink offset.
-
-Restoring a snapshot into a running server does not change the id, and NATS 2.9 also keeps the
-creation time. A stream whose consumers remove messages is therefore accepted only if it receives
-nothing but this queue's subject.
-
-The server also acknowledges messages that the stream's settings make it discard, and the settings
-can change at any time. They are therefore checked both before messages are sent and before they are
-reported as stored. The server remembers the id of a discarded message, so a message that it drops
-as a duplicate counts as stored only if the original still exists.
+Some stream settings make the server discard a message that it acknowledges, and settings can change
+at any time. They are therefore checked both before messages are sent and before they are reported
+as stored. The server remembers the id of a discarded message, and drops a resent copy as a
+duplicate. A duplicate therefore counts as stored only if the original still exists.
 """
 
 from __future__ import annotations
@@ -130,8 +104,8 @@ class NatsSubject:
         self._offered: Offset = _NO_OFFSET
         self._restart_hides_loss = False  # Whether a rollback at a restart can look like a purge.
         self._acked: str | None = None
-        # The result of _find_consumers() at the last check. It is empty unless the stream has
-        # interest retention and allow_weak is not set.
+        # The stream's permanent consumers at the last check. The set is empty if allow_weak is set,
+        # or if the stream does not have interest retention.
         self._consumers: set[tuple[str, str]] = set()
         self._subject = ""
         self._uuid = ""
@@ -230,8 +204,9 @@ class NatsSubject:
                 for each in self._failures
             ]
             raise combine(failures, "no NATS server can be reached") from None
-        # allow_reconnect made the client try every server. From now on the client must not
-        # reconnect, because it would continue a batch after losing some of its messages.
+        # allow_reconnect was set only so that the client would try every server in the URL. Turn it
+        # off now, because a client that reconnects would continue a batch after losing some of its
+        # messages.
         self._client.options["allow_reconnect"] = False
         self._failures.clear()
         self._inbox = self._client.new_inbox()
@@ -299,15 +274,17 @@ class NatsSubject:
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
-        # In a cluster, the connected server may not be the one that stores the stream.
+        # Refuse a stream with one replica in a cluster. The client may be connected to another
+        # server, so it would not notice a restart of the server that stores the stream.
         if config.num_replicas == 1 and self._clustered and not self._options.allow_weak:
             raise SinkRefused(
                 f"the stream {self._stream} has one replica in a cluster, so messages lost in a "
                 "restart of its server could appear to be purged; run nats "
                 f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
             )
-        # A server can lose messages but keep its sequence counter, so even a stream that is not
-        # shared can hide a loss. allow_weak accepts that risk if messages are removed routinely.
+        # A restarted server can lose messages but keep its sequence counter, which looks as if they
+        # were removed on purpose. Treat such messages as possibly lost, except in a cluster, or if
+        # allow_weak is set and readers or limits routinely remove messages.
         routine = self._options.allow_weak and (self._readers_remove or limit)
         self._restart_hides_loss = not (self._clustered or routine)
         self._config = config
@@ -363,7 +340,10 @@ class NatsSubject:
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
     async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str]:
-        """Return the stream's description, the hash of its creation time, and its leader's term."""
+        """Return the stream's description, a hash of its creation time, and an ID of its leader.
+
+        The ID includes the time of the leader's election, so it changes at every election.
+        """
         response = await self._request("STREAM.INFO", **arguments)
         cluster = response.get("cluster") or {}
         created = hash_created(response["created"])
@@ -377,7 +357,8 @@ class NatsSubject:
     async def _find_consumers(self) -> set[tuple[str, str]]:
         """Return the name and creation time of each permanent consumer of the queue's subject.
 
-        If any other consumer expires, the server discards the messages that it has not read.
+        Temporary consumers do not count. If one expires, a stream with interest retention discards
+        the messages that the consumer has not read.
         """
         consumers: list[Any] = []
         while page := (await self._request("CONSUMER.LIST", offset=len(consumers)))["consumers"]:
@@ -399,7 +380,11 @@ class NatsSubject:
         return Receipt(seq, reordered, self._created, self._server, repairing, removed).pack()
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
-        """Return the receipt of a message, given the sequence numbers of lower offsets."""
+        """Return the receipt for the message with this offset and stream sequence number.
+
+        `earlier` has the sequence numbers of the messages with lower offsets. One of them exceeds
+        `seq` if its message was resent to fill a gap, and the receipt then holds that number.
+        """
         if (highest := max(earlier, default=0)) > seq:
             self._reordered = seq = highest
         return self._receipt_for(seq, offset)
@@ -434,7 +419,7 @@ class NatsSubject:
         return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
 
     async def _follow_chain(self, last: Any, saved: Receipt) -> tuple[Offset | None, int]:
-        """Implement `_find_last()` for gaps among the newest messages."""
+        """Like `_find_last()`, but look for gaps only among the subject's newest messages."""
         end = self._confirmed or _NO_OFFSET
         if last is not None and self._offset(last) == end:
             return end, self._receipt_for(last.seq, end)
@@ -463,17 +448,19 @@ class NatsSubject:
             return None, 0
         if intact and contiguous == end and end not in numbers:
             if last is None or not saved.seq:
-                # Once the subject is empty, a later rollback has no unread message to remove.
+                # Readers or limits have removed all messages, so a later restart cannot lose an
+                # unread one. Omit the server's hash from the receipt, so that a restart is ignored.
                 return end, Receipt(saved.seq, saved.reordered, saved.created).pack()
             return end, self._receipt_for(saved.seq, end)
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
     async def _limits_of_chain(self, last: Any, saved: Receipt) -> list[tuple[Offset, int]]:
-        """Return the offset and sequence number of each message after which a gap may follow.
+        """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
 
-        These are gaps that the newest messages do not show. (_NO_OFFSET, 0) stands for a gap at the
-        start of the subject. Raise SinkRefused if the operator must decide.
+        Return the offset and sequence number of the last message before each possible gap, or
+        (_NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
+        be missing and the operator has not passed --acked.
         """
         limits, end = [], self._confirmed or _NO_OFFSET
         if saved.repairing:
@@ -486,15 +473,18 @@ class NatsSubject:
                 limits.append((_NO_OFFSET, 0))
         restarted = saved.server != self._server or (self._clustered and not self._offset_read)
         if restarted and not limits and end < self._offset(last) <= self._offered:
-            # These items are still queued, so any missing one is resent, even if it was read.
+            # Look for a gap among the messages that were sent but not confirmed. Their items are
+            # still queued, so a missing one is simply resent, even if a reader removed it.
             start = (end, saved.seq) if self._confirmed else (_NO_OFFSET, 0)
             if gap := await find_break(self._next_link, start):
                 limits.append(gap)
-        # The newest messages are gone, but the confirmed one remains, so they had filled a gap.
+        # `undone` means that resent messages had filled a gap and are now gone: the subject ends
+        # before the receipt's sequence number, but still has the confirmed offset.
         undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
         suspect = (restarted and saved.server) or (undone and not self._readers_remove)
         if suspect and (gap := await self._find_gap(last, saved, undone)):
-            # No choice is needed if the items after the gap are about to be sent anyway.
+            # Ask the operator whether to resend only if the items after the gap would not be sent
+            # anyway.
             pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
             if pending or self._must_resend():
                 limits.append(gap)
@@ -503,7 +493,8 @@ class NatsSubject:
     async def _find_gap(self, last: Any, saved: Receipt, undone: bool) -> tuple[Offset, int] | None:
         """Return the last message before the first one that a restart may have lost, if any.
 
-        If `undone` is set, gaps that existed at the previous check count too.
+        Normally, gaps are searched for only if messages have disappeared since the receipt was
+        saved. `undone` forces a full search, because a gap that was filled may be open again.
         """
         state, strict = self._state, self._restart_hides_loss
         vanished = (state.last_seq - state.messages - saved.removed) % REMOVED_MODULUS
@@ -516,10 +507,12 @@ class NatsSubject:
             if oldest_count and (first is None or first.after != _NO_OFFSET):
                 return _NO_OFFSET, 0
             gap = first and await find_break(self._next_link, (first.offset, first.seq), holes)
-            # If the message before the gap is gone too, a reader has trimmed the subject meanwhile.
+            # Accept the gap only if the message before it still exists. Otherwise a reader removed
+            # the oldest messages during the search, so search again.
             if not gap or await self._message(seq=gap[1]):
                 break
-        # With limits retention, _follow_chain() recognizes the loss of the newest messages.
+        # If the subject ends before the confirmed message, report a gap at its end. This is needed
+        # only if readers remove messages. Otherwise _follow_chain() detects that loss.
         behind = self._offset(last) < (self._confirmed or _NO_OFFSET)
         if not gap and self._readers_remove and behind:
             return self._offset(last), last.seq
@@ -642,9 +635,9 @@ class NatsSubject:
         await self._check_settings()
         batch = self._within_limits(batch)
         if batch[0].offset < self._resend_until:
-            # This is a resend. _find_last() assumes that no gap precedes the subject's first
-            # message or the previously confirmed record, so send the first message alone and end
-            # the batch before the confirmed record.
+            # Lost records are being resent. _find_last() cannot detect a gap just before the
+            # subject's first message or before the record that was confirmed earlier. To avoid such
+            # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
         if not self._has_capacity(batch):
@@ -685,9 +678,9 @@ class NatsSubject:
         return accepted
 
     async def _is_gone(self, seq: int | None) -> bool:
-        """Return whether the stream no longer has the message of which a new one was a duplicate.
+        """Return whether the original of a message that was dropped as a duplicate is gone.
 
-        `seq` is the stream sequence number of that earlier message, as reported by the server.
+        `seq` is the stream sequence number of the original, as reported by the server.
         """
         # The server reports no sequence number if the earlier message is still being replicated, or
         # if it was discarded because no consumer was interested in it.

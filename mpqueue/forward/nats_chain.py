@@ -1,4 +1,16 @@
-"""Find gaps in the chain of a NATS subject. See `mpqueue.forward.nats` for the chain."""
+"""Find gaps in the messages that the NATS sink has published to a subject.
+
+Each message carries the offset of its predecessor in the `Mpq-After` header, which links the
+messages into a chain. A message whose predecessor is missing reveals a gap. The sink offset is that
+of the last message before the first gap. The messages after a gap are resent, and the server drops
+those that it already has, within its `duplicate_window`. Near the stream's limits, the sink sends
+one message at a time to avoid gaps.
+
+Retention limits and readers also break the chain when they remove messages, although nothing is
+lost. The first and last messages of a batch are therefore sent only after all earlier ones are
+confirmed. They carry the `Mpq-Whole` header, which states that every earlier message was stored.
+The receipt also helps to tell removals from losses (see `nats_receipt`).
+"""
 
 from __future__ import annotations
 

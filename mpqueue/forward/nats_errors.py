@@ -43,7 +43,8 @@ def count_accepted(responses: Sequence[Any]) -> int:
 def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkError:
     """Translate an exception of the client into a sink error that names the cause.
 
-    The server does not respond to a forbidden request. It reports the violation separately.
+    A request that the user is not permitted to make appears as a timeout, because the server does
+    not answer it. The server reports the permission error in a separate message.
     """
     for each in (error, *reported):
         text = " ".join(str(each).split())

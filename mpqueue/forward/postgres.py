@@ -13,17 +13,19 @@ plain table (logged, unpartitioned and without triggers) inserts every row or fa
 table, the transaction locks it and checks that it is still plain. For any other table, the last
 statement fails unless the table is logged and has every row of the batch, which is slower.
 
-A crash empties an unlogged mpq_message but keeps the offsets, which looks as if readers had deleted
-the rows. A forwarder that finds the table unlogged therefore negates `next_seq` for all queues. A
-negated offset is trusted again only if the table is logged and still has a row from that queue.
+A database crash empties an unlogged mpq_message but keeps the offsets, which looks as if readers
+had deleted the rows. A forwarder that finds the table unlogged therefore marks the offsets of all
+queues as doubtful, by making their `next_seq` negative. Such an offset is trusted again only if the
+table is logged and still has a row from that queue.
 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
 
-Replacing mpq_message has the same effect. The sink's receipt therefore identifies the table. If it
-changes and the new table lacks this queue's last row, the operator decides whether to resend. The
-receipt also records whether readers had deleted all rows up to the sink offset. A replacement
-cannot have removed an unread row then, so no decision is needed.
+If someone else replaces mpq_message, the offsets are wrong in the same way, but are not reset. To
+detect this, the forwarder saves a value that identifies the table, called the receipt. If the table
+has changed and the new one lacks this queue's last row, the operator decides whether to resend. No
+decision is needed if readers had already deleted all of the queue's rows from the old table,
+because no unread row was lost then. The receipt records that too.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -69,7 +71,8 @@ _TABLES = {
     "mpq_message": "queue uuid, epoch bigint, seq bigint, payload bytea NOT NULL, headers json, "
     "enqueued_at timestamptz NOT NULL, PRIMARY KEY (queue, epoch, seq)",
 }
-# The condition is false if another forwarder has just created the table.
+# _RESET resets the offsets only if mpq_message does not exist. Another forwarder may have just
+# created the table and written to it.
 _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
@@ -108,11 +111,13 @@ _MOVED = "another session has changed this queue's row in mpq_source, or altered
 _IDENTITY = (
     "concat_ws(' ', 'mpq_message'::regclass::oid, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
-    # The dependency of the table's row type is written once, when the table is created.
+    # Identify the transaction that created the table. It wrote the pg_depend row that links the
+    # table to its row type, and that row is never updated.
     "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
-# A connection pooler can switch servers between transactions, so every write compares this value.
+# Identifies the table and the running server. Every write checks that this value is unchanged,
+# because a connection pooler can switch to another server between transactions.
 _LOCATION = (
     "concat_ws(' ', 'mpq_message'::regclass::oid, extract(epoch FROM pg_postmaster_start_time()))"
 )
@@ -126,8 +131,8 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
-# A receipt holds the table's identity. If the table had none of this queue's rows, the higher bits
-# hold the sequence number of the sink offset at that time.
+# The low bits of a receipt hold a hash that identifies mpq_message. If the table had no rows of
+# this queue when the receipt was made, the higher bits hold the sequence number of the sink offset.
 _IDENTITY_BITS = 32
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
@@ -154,13 +159,15 @@ class PostgresTables:
         given = _parse(url)
         place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
         self.name = " ".join(["postgresql", *place])
-        # The user and the options can select a schema, but they can also contain secrets.
+        # `address` includes the user and the options, because they can select a different schema.
+        # `name` omits them, because it is shown in messages and they can contain secrets.
         keys = ("user", "host", "port", "dbname", "options")
         self.address = "postgresql " + " ".join(f"{k}={given[k]}" for k in keys if k in given)
         self._server_options = str(given.get("options", ""))
         self.prefetch: Callable[[], None] = lambda: None
         self._url = url
-        # An attribute such as "any" would let libpq choose the same standby on every connection.
+        # Refuse values such as "any", with which libpq could choose the same read-only standby on
+        # every connection.
         self._wanted = given.get("target_session_attrs", "read-write")
         if self._wanted not in ("read-write", "primary"):
             raise ValueError(
@@ -238,7 +245,11 @@ class PostgresTables:
                 ) from None
 
     def _check_logged(self) -> None:
-        """Raise if a table is unlogged, after negating the offsets that a crash would falsify."""
+        """Raise SinkRefused if a table is unlogged and `allow_weak` is not set.
+
+        If the unlogged table holds records, first mark all sink offsets as doubtful by negating
+        them, because a database crash would remove the records but keep the offsets.
+        """
         if self._options.allow_weak or not (found := self._session.execute(_UNLOGGED).fetchall()):
             return
         if any(has_records for _, has_records in found):
@@ -249,9 +260,14 @@ class PostgresTables:
         )
 
     def _restore_offset(self) -> None:
-        """Restore this queue's negated offset, or raise if a crash may have removed its rows."""
+        """Make this queue's offset positive again, after `_check_logged` marked it as doubtful.
+
+        Raise SinkRefused if the table has no row from this queue, because a crash may have emptied
+        it while it was unlogged. `allow_weak` skips this check.
+        """
         execute, key = self._session.execute, [self._queue]
-        # ONLY excludes partitions, because a row in one does not show that the others are intact.
+        # A remaining row shows that no crash has emptied the table. ONLY ignores the rows of
+        # partitions, because a crash can empty one partition and leave another intact.
         survivor = "SELECT 1 FROM ONLY mpq_message WHERE queue = %s LIMIT 1"
         if not self._options.allow_weak and not execute(survivor, key).rowcount:
             raise SinkRefused(

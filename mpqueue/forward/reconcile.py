@@ -11,10 +11,12 @@ forwarder acts on it:
   not resent, it counts them as lost, because the batch moves the sink offset past them.
 - After each write, it records the confirmation. Only then may the items be acked.
 
-A position is an offset (epoch and sequence number) packed into one integer. A base is a range of
-early records that the sink does not store under this queue's UUID. Either they were sent by a queue
-from which this one descends through backups, or the operator chose to skip them. A
-receipt is the position that the sink itself assigned to a record.
+A position is an offset (epoch and sequence number) packed into one integer. A receipt is a value
+that the sink returns for its last record, and uses later to detect that it has lost data.
+
+A base is a range of early records that count as sent, although the sink does not store them under
+this queue's UUID. There are two kinds. If this queue was restored from a backup, the original queue
+sent the records under its own UUID. Or the operator chose not to send them, with `--acked skip`.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class Probe(NamedTuple):
 
     @property
     def overtaken(self) -> list[tuple[Position, Position]]:
-        """The gaps whose records cannot be resent, because the sink already stores later ones."""
+        """The ranges of lost records that cannot be resent, because the sink has later records."""
         end = self.position
         return [(after, min(until, end)) for after, until in self.gaps if after < end]
 
@@ -118,7 +120,8 @@ class Reconciler:
         self._strict = strict
         self._acked = acked
         self._warn = warn
-        # The highest offset that this run can send without syncing the state file again.
+        # The state file on disk already says that items up to this offset may have been sent, so
+        # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
         self.exact = not file.state.unreported
@@ -130,8 +133,8 @@ class Reconciler:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
             self._advance(confirmed)
-        # Clear `since`, which only earlier versions set. The state file's fixed-size header has no
-        # space for a value longer than "0".
+        # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
+        # file's header has a fixed size, and leaves only one digit for this field.
         file.state = file.state._replace(since=0)
 
     # ---- Connecting
@@ -165,7 +168,8 @@ class Reconciler:
             explained = self._explains(last, state)
             self._validate(last, explained)
             if has_sent and not explained and self._acked != "skip":
-                # A copy of the queue may have moved the sink offset past records that were lost.
+                # This queue did not send the sink's last record, so a copy of the queue may have.
+                # If the sink had lost records before that, its offset no longer shows the loss.
                 raise SinkRefused(
                     f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
                     "in the ledger, so a copy of this queue may have used the sink and hidden a "
@@ -174,8 +178,8 @@ class Reconciler:
                     "pass --acked skip instead"
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-                # The sink has records that were skipped, so it is a sink that this queue used
-                # earlier. The decision to skip them no longer applies.
+                # The operator chose to skip items that a sink lacked, but this sink has some of
+                # them. It must be a sink that the queue used earlier, so ignore that choice.
                 bases, gaps = check_bases(_without_skips(saved), offset_under)
                 last = self._open(self._queue.uuid, own)
         unrecorded = 0
@@ -192,11 +196,11 @@ class Reconciler:
         return Probe(state, bases, last, gaps, unrecorded)
 
     def _destination(self) -> tuple[State, Bases]:
-        """Return the state and the bases that apply to this address, name and UUID.
+        """Return the state and the bases to use with the current sink, queue name and queue UUID.
 
-        If the address or the name has changed, this opens the sink to look for the queue's records.
-        If it has none although records were confirmed earlier, `acked` decides whether they are
-        resent or skipped, and SinkRefused is raised if `acked` is None.
+        If the sink's address or the queue's name has changed, open the sink to look for the queue's
+        records. If the sink has none, although records were confirmed earlier, `acked` decides
+        whether they are resent or skipped. Raise SinkRefused if `acked` is None in that case.
         """
         before, bases, confirmed = self._file.state, self._file.bases, self.ledger.confirmed
         name = self._name or before.name or name_of(self._queue.path)
@@ -213,8 +217,9 @@ class Reconciler:
         if (before.sink, before.name) == (address, name):
             return state, bases
 
-        # The decision to skip items is valid only for the previous destination. The receipts are
-        # kept, because the address may lead to the same sink, which needs them to detect a loss.
+        # The address or the name has changed. Forget any choice to skip acked items, because it
+        # applied only to the previous destination. Keep the receipts: the new address may lead to
+        # the same sink, which needs them to detect lost records.
         sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
         found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
         *inherited, own = (
@@ -237,7 +242,8 @@ class Reconciler:
         state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
         if not (skipped := position_of(state.offset)):
             return state, ()
-        # Keep the earlier bases, because they apply again if the queue returns to their sink.
+        # Record the skipped items as a new base. Keep the earlier bases too, because they are
+        # needed again if the queue is later forwarded to its previous sink.
         return state, (*(base for base in bases if base.position <= skipped), Base(skipped))
 
     def _require_choice(self, problem: str) -> None:
@@ -257,12 +263,14 @@ class Reconciler:
     def connect(self) -> None:
         """Open the sink, and durably record its offset.
 
-        If the sink is unavailable or refused, the saved state is unchanged. Lost records of the
-        bases that cannot be resent are counted as lost, or raise SinkLost if `strict` is set.
+        If the sink is unavailable or refused, the saved state is unchanged. The sink may have lost
+        records that belong to a base (see the module docstring). Those that cannot be resent are
+        counted as lost, or SinkLost is raised if `strict` is set.
         """
         found = self.probe()
         ledger, file = self.ledger, self._file
-        # The sink of logd can count a loss while it is being probed.
+        # Take the loss counts from the state file again, because logd's sink can increase them
+        # during probe().
         state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
         position = found.position
         overtaken = ledger.write_off_ranges(found.overtaken)
@@ -275,7 +283,8 @@ class Reconciler:
         if foreign or file.state.origin < state.origin or confirmed < ledger.confirmed:
             file.apply(Change(confirmed, ledger.end))
         ledger.confirmed = confirmed
-        # It is not known which of the items up to these positions were sent.
+        # The ledger does not cover two ranges: the items up to a sink record that this queue did
+        # not send, and the acked items up to `unrecorded`. Add both as possibly sent.
         for until in (position if foreign else 0, found.unrecorded):
             if until > ledger.confirmed:
                 after = ledger.confirmed
@@ -294,9 +303,11 @@ class Reconciler:
         return (position_of(last) or end_of(self._file.bases)) == self.ledger.sink
 
     def verify_bases(self) -> None:
-        """Check the bases again if the sink has no record under this queue's UUID yet.
+        """Check that the sink still has the records that were sent before this queue was restored.
 
-        Until it has one, neither the sink offset nor a write reveals that the sink has lost data.
+        Those records are stored under the original queue's UUID. The check is needed only until the
+        sink has a record under this queue's own UUID. Before then, neither the sink offset nor a
+        write would reveal that the sink has lost data.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -386,8 +397,9 @@ class Reconciler:
     def offer(self, records: Sequence[Record]) -> None:
         """Record that these records are about to be sent.
 
-        Earlier records that the sink has lost and that these would overtake are counted as lost. If
-        there are any and `strict` is set, SinkLost is raised instead.
+        If the sink has lost earlier records that were not resent, this batch moves the sink offset
+        past them for good. They are therefore counted as lost, or SinkLost is raised if `strict` is
+        set.
         """
         file, ledger = self._file, self.ledger
         resending = ledger.sink < ledger.confirmed
@@ -397,9 +409,9 @@ class Reconciler:
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
             file.save(state)
             return
-        # `offered` is the offset of the last item that may have been sent. Do not raise it beyond
-        # the newest existing item. Otherwise, if a copy of the queue were restored, its state file
-        # would claim that items put after the restore may have been sent.
+        # Save `offered`, the offset of the last item that may have been sent. Set it ahead of this
+        # batch, so that later batches need no sync, but not beyond the newest existing item.
+        # Otherwise a restored copy of the queue would treat its own new items as possibly sent.
         stats = self._queue.stats()
         seq = max(seq, min(seq + _LOOKAHEAD, stats.next_seq - 1))
         latest = max(latest, state.offered_time, time.time())
@@ -422,7 +434,10 @@ class Reconciler:
         self._file.save(self._file.state)
 
     def note_rejected(self, seq: int) -> None:
-        """Record that later items will overtake a rejected item that is still queued."""
+        """Durably record that the sink rejected the item `seq`, and that the item is still queued.
+
+        Later items will be sent and acked while this one remains unacked.
+        """
         self._file.save(self._file.state._replace(rejected=max(self._file.state.rejected, seq)))
         self._file.sync()
 
@@ -431,7 +446,8 @@ class Reconciler:
         if receipt is None:
             receipt = state.receipt
         elif position < ledger.confirmed:
-            # Record the loss now. Later writes by other clients could make it undetectable.
+            # The sink has lost confirmed records. Mark the receipt as invalid to remember that,
+            # because later writes by other clients could make the loss undetectable.
             receipt = invalidated(receipt)
         sent = state.sent + ledger.advance(position)
         epoch, seq = offset_of(ledger.confirmed)
@@ -479,8 +495,8 @@ class Reconciler:
             state, (epoch, seq) = file.state, offset_of(self.ledger.confirmed)
             lost, unreported = state.lost + change.lost, state.unreported + change.lost
             # Reset `offered`, the offset of the last item that may have been sent. After a power
-            # cut, the ledger is reconstructed up to that offset, so this loss would be counted
-            # again.
+            # cut, the ledger is reconstructed up to that offset. Without the reset, the lost
+            # records would reappear in the ledger and be counted as lost a second time.
             self._permitted = (0, 0)
             state = state._replace(offered_epoch=0, offered_seq=0)
             file.save(state._replace(epoch=epoch, seq=seq, lost=lost, unreported=unreported))

@@ -1,11 +1,12 @@
 """The delivery attempts of the items in a StoreQueue.
 
-An attempt is stored before the application receives the item. The attempt is confirmed if its
-failure is attributed to the item itself. That is normally the case when the item is nacked or its
-lease expires, and for a last attempt that is made with no other item in flight.
+An attempt is stored before the application receives the item. It is called "confirmed" if the item
+itself is to blame for its failure. That is normally the case when the item is nacked or its lease
+expires. An item's last attempt is also confirmed in advance if no other item is in flight, because
+no other item could then cause a crash.
 
-Any other attempt stays unconfirmed if the consumer crashes (see ready.py). An item that has reached
-`max_attempts` with an unconfirmed attempt is called a suspect (see isolation.py).
+If the consumer crashes during any other attempt, the attempt stays unconfirmed (see ready.py). An
+item that reaches `max_attempts` with an unconfirmed attempt is called a suspect (see isolation.py).
 """
 
 from __future__ import annotations

@@ -272,9 +272,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
         """Return the store operations that record the attempts of items about to be delivered.
 
-        An item's last attempt is recorded as confirmed if no other item is in flight, because a
-        crash can then be attributed to that item. This is revoked when another item is delivered
-        alongside it. The caller holds the lock.
+        If an item is on its last attempt and no other item is in flight, it is to blame for any
+        crash. Its attempt is therefore stored as confirmed. If another item is delivered while it
+        is still in flight, the attempt is stored again as unconfirmed. The caller holds the lock.
         """
         queue, seqs = self.queue, [item.seq for item in items]
         joined = self._in_flight.get(self._alone)
@@ -552,12 +552,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                     continue
                 if stopping or not delivery.started:
                     self._refund(seq)
-                # Record a failure only on a normal close. If an exception is closing the consumer,
-                # leave the stored attempt as a crash would.
+                # On a normal close, record that the attempt has failed. If an exception is closing
+                # the consumer, record nothing, so that the next consumer treats it like a crash.
                 elif error is None:
                     self._fail(seq, cause_known=False)
             ops = attempts.writes(queue, self._unstored)
-        # If this fails, an item merely keeps an extra attempt or loses its delay.
+        # Ignore errors in this commit. At worst, an item is charged one attempt too many or is
+        # retried without its delay.
         with suppress(Exception):
             if ops := ops + self._due_time_writes():
                 self._guard.commit(ops, False)

@@ -91,8 +91,9 @@ class Headroom:
     ) -> None:
         """Call `write`. If the disk is full, shrink the headroom file and try again.
 
-        A commit that adds items must first restore the headroom file's full size and cannot use its
-        space, unless unused pages in the database make up the difference.
+        The headroom is not for new items. A commit that adds items must first restore the headroom
+        file to its full size, and may not shrink it. Both rules are waived if the database's own
+        files have enough unused pages to replace the missing headroom.
 
         Args:
             store: The store, which is read to tell new items from rewritten ones.
@@ -105,7 +106,8 @@ class Headroom:
             NoSpace: The disk is full. Nothing was written.
         """
         size = sum(len(value) for _, value in ops if value is not None)
-        # Add the commit's size, because a database may write it again when emptying its log.
+        # Reserve additional headroom for a large commit, because the database may write the data a
+        # second time when it copies its write-ahead log to its main files.
         target = self._base + size // _STEP * _STEP
 
         def fits_in_files(released: int) -> bool:

@@ -165,7 +165,8 @@ class InFlight(Generic[T]):
         Call this when the item's delay or lease has just ended. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        # An item without attempts left is dead-lettered or isolated as soon as it is next in line.
+        # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
+        # alone, without waiting for the other items.
         if attempts.failed_repeatedly(queue, count) and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
 
@@ -273,9 +274,9 @@ class InFlight(Generic[T]):
     def _fail(self, seq: int, cause_known: bool = True) -> None:
         """Record that the attempt of an item in flight has failed. The caller holds the lock.
 
-        The item stays in flight, so the caller must return it to the queue. The failure is
-        attributed to the item, except on a last attempt with `cause_known` false. Such an item is
-        later retried alone, unless it was already alone in flight. If the item has failed
+        The item stays in flight, so the caller must return it to the queue. Normally the item is
+        blamed for the failure. The exception is a last attempt with `cause_known` false, made while
+        other items were in flight. Such an item is later retried alone. If the item has failed
         repeatedly, up to OTHERS_PER_FAILURE unread items are delivered before its retry.
         """
         queue, count = self.queue, self._in_flight[seq].attempts

@@ -7,14 +7,15 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock.
 
 I1  A suspect blocks other items for a limited time, which is LIMIT_S at first.
-I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times, so a slow item that
-    crashes the consumer eventually does so alone.
+I2  The time limit doubles with each attempt, at most _DOUBLINGS_MAX times. An item that takes a
+    long time to crash the consumer is thus eventually still alone in flight when it does.
 I3  Items that were in flight during a crash wait _EXCLUSION_FACTOR times as long as other items
     before they are delivered alongside a suspect, because they are likely to cause another crash.
-I4  Suspects and unread items take turns, so that the pause does not grow with the number of
-    suspects.
-I5  A long job, which is an item that stays in flight for longer than a suspect waits, pauses
-    delivery only once. While it is in flight, no suspect can be alone, so none blocks others.
+I4  Suspects and unread items take turns. Unread items therefore do not have to wait until every
+    suspect has been retried.
+I5  A suspect waits up to LIMIT_S for the items in flight, and delivery pauses meanwhile. An item
+    that is still in flight after that is a "long job". No suspect can be alone until the long job
+    ends, so later suspects do not pause delivery to wait for it.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from collections.abc import Mapping
 
 LIMIT_S = 10.0
 POSTPONE_S = 0.25  # The delay of an item that must not be in flight together with a suspect.
-# A turn is a period in which suspects are delivered before unread items. Once it has lasted this
-# long, no further suspect is delivered in it.
+# Suspects and unread items take turns. This is the length of the suspects' turn in seconds, after
+# which no further suspect is delivered until the unread items have had their turn.
 _TURN_S = 2.0
 _DOUBLINGS_MAX = 8
 _EXCLUSION_FACTOR = 6
@@ -46,8 +47,8 @@ class Isolation:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
-        # The monotonic time until which the other items that were in flight during the crash must
-        # wait for that suspect.
+        # Until this monotonic time, other items that were in flight during the crash may not be
+        # delivered while `_suspect` is in flight.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         # The seq and delivery of an item that was still in flight when suspects stopped waiting.
@@ -86,9 +87,10 @@ class Isolation:
     def admit(self, seq: int, extra: int, unread: bool) -> float | None:
         """Decide whether the suspect `seq`, which was just reserved, may be delivered now.
 
-        It may if it is alone in flight. Otherwise it may after waiting up to LIMIT_S for the other
-        items, unless it has just failed again, in which case it is delayed. While it waits or runs,
-        other deliveries are paused until the time `until`.
+        A suspect that is alone in flight is delivered. Otherwise it waits up to LIMIT_S for the
+        other items to be settled, and is then delivered anyway. If it fails again while they are
+        still in flight, it is delayed. While a suspect waits or runs, other deliveries are paused
+        until the time `until`.
 
         Args:
             seq: The suspect's sequence number.
@@ -100,7 +102,8 @@ class Isolation:
         """
         now = time.monotonic()
         if self._turn_began and now - self._turn_began >= _TURN_S:
-            # The other items get as much time as the turn took, up to LIMIT_S.
+            # End the suspects' turn. Unread items now go first for as long as that turn lasted, or
+            # for less if it lasted longer than LIMIT_S.
             self._next_turn = self._turn_began + 2 * min(now - self._turn_began, LIMIT_S)
             self._turn_began = 0.0
         if unread and now < self._next_turn:
@@ -123,8 +126,8 @@ class Isolation:
             self._suspect, self._wait_end = 0, 0.0
             return _time_limit(extra)
         self._suspect, self._extra = seq, extra
-        # If other items are still in flight, pause deliveries only briefly. That is enough to keep
-        # further items out of the suspect's batch.
+        # If other items are still in flight, the suspect cannot run alone, so pause deliveries only
+        # briefly. The pause keeps reserve_many() from adding more items to the suspect's batch.
         self.until = now + (_time_limit(extra) if alone else POSTPONE_S)
         self._turn_began = self._turn_began or now
         self._exclusion_end = now + _EXCLUSION_FACTOR * _time_limit(extra)

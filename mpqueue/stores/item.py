@@ -118,7 +118,8 @@ class StoreItem(Generic[T]):
         cipher = self._consumer.queue._cipher
         if key is not None and cipher is not None:
             key = cipher.decrypt_key(key)
-        # Remember the key object, so that a put that reuses it can be rejected (see
+        # Remember which bytes object is returned. If the application passes this same object as the
+        # key of a put, the put can be rejected instead of being dropped as a duplicate (see
         # _core/retries.py). Skip a one-byte key: Python shares such objects, so an unrelated put
         # could pass the same one.
         if key is not None and len(key) > 1 and self._delivery is not None:
@@ -140,7 +141,10 @@ class StoreItem(Generic[T]):
         return self._entry.extension
 
     def _start(self) -> Entry:
-        """Return the entry, and record that this delivery must now count as an attempt."""
+        """Return the stored entry, and record that the application has read the item.
+
+        From now on, the delivery counts as an attempt even if the consumer is closed.
+        """
         if self._delivery is not None:
             self._delivery.started = True
             self._delivery.thread = get_ident()

@@ -4,12 +4,12 @@ The rules are the same as for `mpqueue.Queue` (see docs/explanation/flow.md). Th
 queue's state lock. Items are delivered in sequence order, except for repeated failures, which are
 items that have failed at least twice in a queue whose last backoff delay is not 0:
 
-I1  After a repeated failure, up to OTHERS_PER_FAILURE unread items go before the next repeated
-    failure. This also holds if the consumer is restarted in between.
+I1  When such an item fails again, up to OTHERS_PER_FAILURE unread items are delivered before any
+    repeated failure is retried. This also holds if the consumer is restarted in between.
 I2  Without `max_attempts`, all unread items go before an item that has repeatedly been in flight
     when the consumer crashed.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
-    became due, and items that crashed the consumer in the order of their attempts.
+    became due. Among items that crashed the consumer, the one with the fewest attempts is first.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ _WORKING_SPACE = 4 * _WRITE_BUFFER
 
 
 def _why_no_queue(rocks: Any, path: str) -> str | None:
-    """Return the reason why a database is neither empty nor a queue, or None if it is either."""
+    """Return None if the database is empty or holds a queue, or else a reason to refuse it."""
     options = rocks.Options(raw_mode=True)
     if others := set(rocks.Rdict.list_cf(path, options)) - {"default"}:
         return f"the database has another application's column family {min(others)!r}"

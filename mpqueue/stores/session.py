@@ -108,7 +108,8 @@ class Database:
         session = _Session(lock)
         try:
             found = os.pread(lock.fileno(), len(session.id) + 1, 0)
-            # A power cut may have replaced the session ID with zeros.
+            # Accept a lock file that contains only NUL bytes, because a power cut can replace the
+            # session ID with zeros.
             blank = found in (b"", bytes(len(session.id)))
             if not blank and not found.startswith(_ID_PREFIX):
                 raise NotAQueue(

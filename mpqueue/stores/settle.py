@@ -287,8 +287,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         return 1
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
-        """Leave a dead letter that is not being redriven in flight until the consumer closes.
+        """Skip a dead letter that was not selected for a redrive.
 
+        It stays in flight until the consumer closes, so that the redrive does not receive it again.
         The delivery does not count as an attempt.
         """
         item._settled = True

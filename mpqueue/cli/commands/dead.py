@@ -63,7 +63,8 @@ def run(args: argparse.Namespace) -> int:
     """Run the action, and return the exit code.
 
     The code is 5 if corrupt dead letters were found, or else 8 if `list` or `show` could not
-    decrypt one. Otherwise it is 1 if nothing matched or, without -n, a requested SEQ was not found.
+    decrypt one. Otherwise it is 1 if nothing matched. It is also 1 if a requested SEQ was not
+    found, unless -n was given.
     """
     default_path = os.environ.get("MPQUEUE_PATH")
     if default_path and args.path != default_path and args.path.isdecimal():

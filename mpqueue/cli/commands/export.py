@@ -71,7 +71,8 @@ def run(args: argparse.Namespace) -> int:
             )
         decryptor = key_file.reader(view, args.key_file)
         encode = export_format.encoder(args.format, view.meta.uuid, codec)
-        # u32 frames do not name their codec, so announce it to the reader of a pipe.
+        # u32 frames have no field for the codec. If stdout is a pipe, pass the codec's name to a
+        # `put` or `import` at the other end by other means (see `pipe_format`).
         name, pipe = codec.removesuffix("+aes"), None
         if args.format == "u32" and name != "bytes" and (reader := stdout_pipe.Reader()).is_pipe:
             pipe = reader

@@ -141,9 +141,9 @@ def _identity(
 ) -> bytes:
     """Return a deduplication key made of an exported item's ID, location, enqueue time and content.
 
-    The enqueue time distinguishes items that share an ID because their queue was rolled back. The
-    hash of the body and headers distinguishes the items that a filter has made from one exported
-    item.
+    The ID alone is not enough. A queue that was restored to an earlier state reuses IDs, and the
+    enqueue time tells such items apart. A program that edits the export may turn one item into
+    several with the same ID, and the hash of the body and headers tells those apart.
     """
     if headers:
         body += json.dumps(headers, sort_keys=True).encode()
@@ -153,10 +153,11 @@ def _identity(
 class _Importer:
     """Puts batches of imported items, skipping items imported earlier.
 
-    An exported item counts as already imported if an earlier item had the same ID, body, headers,
-    enqueue time and location (see `framing.location_of`). Its own deduplication key does not
-    identify it, because unrelated items may share a key. Only an item without an ID is identified
-    by that key. Repeats are detected only within the queue's `key_window`.
+    An exported item is skipped if an item with the same ID, body, headers, enqueue time and
+    location (see `framing.location_of`) was imported before. The item's deduplication key is not
+    used for this test, because unrelated items may share a key. The exception is an item without an
+    ID, which is skipped if its key was seen before. Repeats are detected only within the queue's
+    `key_window`.
     """
 
     def __init__(
@@ -242,13 +243,17 @@ class _Importer:
     def _is_repeatable(self, entry: framing.Entry) -> bool:
         """Return whether running the command again would read this entry again.
 
-        That is assumed unless the input is a pipe that may come from `mpqueue get`, which removes
-        the items that it writes. An entry that names a codec comes from an export instead.
+        `mpqueue get` removes the items that it writes, so a second run of `get | import` reads
+        different entries. The result is therefore False if the input is a pipe, unless the entry
+        has the `codec` field that marks the output of `mpqueue export`.
         """
         return not self._piped or entry.codec is not None
 
     def start_flush(self, background: Executor) -> None:
-        """Let the disk work while the next batch is parsed. `flush` reports any failure."""
+        """Start a flush in the background, so that the next batch can be parsed meanwhile.
+
+        If this flush fails, the next call to `flush` raises the error.
+        """
         if self._ticket is not None:
             background.submit(self._queue._await_flush, self._ticket)
 
@@ -301,8 +306,9 @@ class _Importer:
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
         """Put the item with its own deduplication key, and return the key used.
 
-        If the queue already knows that key but stores no item with this ID, put the item with
-        `identity` prefixed to the key, so that it is not dropped as a duplicate.
+        The queue drops the put if it has seen that key before. That is correct if this same item is
+        already stored. Otherwise the key may belong to an unrelated item, so put the item again
+        with `identity` prefixed to the key.
         """
         used: bytes | None = key
         if not self._claim(entry, key) and identity not in self._stored_ids():
@@ -325,7 +331,8 @@ class _Importer:
                     )
                     for each in view.items(unacked_only=False)
                     if each.key
-                    # Also match input that has no enqueue times.
+                    # Also compute each identity with an enqueue time of 0, to match input lines
+                    # that lack the time.
                     for enqueued_at in (each.enqueued_at, 0)
                 }
         return self._ids
@@ -378,7 +385,10 @@ class _Importer:
         return seq != 0
 
     def _need_flush(self, ticket: int | None) -> None:
-        """Remember the number of the flush that a put needs. The highest covers all puts."""
+        """Record that `flush` must wait for the flush with the number `ticket`.
+
+        Only the highest number is kept, because a later flush also covers all earlier puts.
+        """
         if ticket is not None and ticket >= (self._ticket or 0):
             self._ticket = ticket
 

@@ -201,8 +201,9 @@ def run(args: argparse.Namespace) -> int:
     ):
         writer = _BatchWriter(queue, args, headers)
         max_size = queue.options.max_item
-        # Reject input that came from this queue, because a field of such an item may be the
-        # deduplication key that it was put with. Only its ID is safe to use as a key.
+        # With --key-from, reject items that were read from this same queue. The selected field may
+        # be the key with which the item was first put, so the item would be dropped as a duplicate
+        # of itself. `--jsonl --key-from id` is allowed, because the ID was not that key.
         own = _own_uuids(queue) if key_from and (form, key_from) != ("jsonl", "id") else ()
         try:
             if args.file is not None:

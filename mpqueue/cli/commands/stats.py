@@ -136,7 +136,8 @@ def _read_attached(path: str) -> tuple[mpqueue.Stats | None, dict[str, Any]]:
     """Open the queue, which recovers it if necessary, and return its Stats and JSON document."""
     with queues.open_raw(path) as queue:
         members, stats = queue.members(), queue.stats()
-        # Exclude this command's own handle. It has no entry if the member table is full.
+        # Leave this command's own handle out of the list of members. The handle is not in the list
+        # if the member table is full.
         others = [member for member in members if member.incarnation != queue._incarnation]
         alive = stats.members_alive - (len(members) - len(others))
         stats = dataclasses.replace(stats, members_alive=alive)

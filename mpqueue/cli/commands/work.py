@@ -84,12 +84,13 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the pool until it stops, and return `Summary.exit_code`.
 
-    The code is 9 if an item was dead-lettered, unless a signal, an unclean worker exit, corruption
-    or an undecodable item determines it.
+    The code is 9 if an item was dead-lettered. The codes for a signal, an unclean worker exit,
+    corruption or an undecodable item take precedence over 9.
     """
     sys.path.insert(0, os.getcwd())
     if sys.__stdout__ is None:
-        # Treat a closed stdout as a pipe without a reader, so that a job that prints stays queued.
+        # stdout is closed, so Python would silently discard what a job prints. Replace stdout with
+        # a broken pipe, so that such a job fails and its item stays queued.
         reading, writing = os.pipe()
         os.dup2(writing, 1)
         os.close(reading)

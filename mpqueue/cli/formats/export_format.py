@@ -117,7 +117,11 @@ def _from_line(line: bytes) -> framing.Entry | None:
 
 
 def _headers_at(text: str, start: int) -> tuple[dict[str, str], int]:
-    """Return the headers at `start`, and the index of the body's text. May raise ValueError."""
+    """Parse the headers object that begins at index `start` of an export line.
+
+    Return the headers and the index at which the body's text begins. Raise ValueError if the
+    headers are empty or invalid, or if the body does not follow them.
+    """
     headers, end = framing.decode_prefix(text, start)
     if not headers or framing.headers_problem(headers) or not text.startswith(_BODY, end):
         raise ValueError(text)
@@ -126,7 +130,10 @@ def _headers_at(text: str, start: int) -> tuple[dict[str, str], int]:
 
 @functools.lru_cache(16)
 def _codec_in(end: str) -> str | None:
-    """Return the codec in the text after a body. Raise ValueError if there are other fields."""
+    """Return the `codec` field, if any, from `end`, the part of an export line after the body.
+
+    Raise ValueError if `end` contains any other field.
+    """
     if (found := _USUAL_END.fullmatch(end)) is None:
         raise ValueError(end)
     return found[1]

@@ -113,7 +113,8 @@ def read_batches(
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
 
-    Store each batch before requesting the next one, which removes its input from a pipe.
+    If the descriptor is a pipe, the bytes of a batch stay in the pipe until the next batch is
+    requested. The caller must therefore store each batch before it requests the next one.
 
     Args:
         descriptor: The file descriptor to read.
@@ -213,8 +214,9 @@ def _read_split(
         if parts:
             yield [b"".join(pending), *parts[:-1]]
             pending, size = [parts[-1]], len(parts[-1])
-        # Reject binary input early. Otherwise the search for a newline would read all of it, and
-        # `mpqueue get` would ack its items.
+        # Reject binary input at the first NUL byte. Otherwise the search for a newline could read
+        # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
+        # never stored.
         if form == "jsonl" and b"\0" in pending[-1]:
             raise UsageError(
                 "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "
@@ -336,8 +338,8 @@ def options_for(
     without "+aes", and otherwise they are empty. Raise UsageError if the entry comes from an
     encrypted queue and `allow_plaintext` is false.
 
-    The codec name need not be trusted, because an unsafe codec is used only if the user explicitly
-    requests it.
+    The codec name comes from untrusted input. That is harmless, because a queue decodes items with
+    an unsafe codec only if the user explicitly requests that codec.
     """
     first = next(filter(None, batches), [])
     options = {}
@@ -352,13 +354,14 @@ def decodable(
 ) -> Iterator[list[Entry]]:
     """Yield the batches, and raise UsageError at the first body that is not valid for `codec`.
 
-    The entries before that body are yielded first. A body is invalid if a different codec encoded
-    it, according to its `body_codec` or to the command that writes to the pipe `descriptor`.
-    A body of unknown origin is decoded as a test, unless `codec` is unsafe, unknown or not
-    installed. The codec "bytes" accepts every body.
+    The entries before that body are yielded first. A body is invalid if another codec is known to
+    have encoded it. That codec may be named in the entry's `body_codec` field, or by the command
+    that writes to the pipe `descriptor` (see `pipe_format`). If neither names a codec, the body is
+    decoded as a test, unless `codec` is unsafe, unknown or not installed. The codec "bytes" accepts
+    every body.
 
-    The first `skip` entries are not checked. Neither are those with a `codec` other than "bytes",
-    which the caller passes to `check_codec`.
+    The first `skip` entries are not checked. An entry whose own `codec` field names a codec other
+    than "bytes" is not checked either, because the caller checks it with `check_codec`.
     """
     name, decode = codec.removesuffix("+aes"), registry.validator(codec)
     if name == "bytes":

@@ -166,10 +166,11 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
 
 
 def codec_field(codec: str) -> dict[str, str]:
-    """Return the `body_codec` field for decrypted bodies, or no field if they are plain bytes.
+    """Return the JSON field `body_codec`, which names the codec of the decrypted bodies.
 
-    `put` and `import` refuse such a body if the destination would decode it with another codec.
-    Unlike the `codec` field of an export, the field allows a destination that stores plain bytes.
+    The result is empty if the bodies are plain bytes. `put` and `import` refuse a line with this
+    field if the destination queue has a different codec, unless that codec is "bytes". The `codec`
+    field of an export is stricter, and does not make that exception.
     """
     name = codec.removesuffix(_AES)
     return {} if name == "bytes" else {"body_codec": name}

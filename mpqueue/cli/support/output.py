@@ -53,8 +53,8 @@ def describe_error(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.errno is not None and error.filename is None:
         bare = os.strerror(error.errno)
-        # An error with no path and no context came from writing to stdout, because the C extension
-        # always adds context to its messages.
+        # An error with no file name and only the standard text came from writing to stdout. It
+        # cannot be from the C extension, whose messages always say more.
         if error.strerror == bare:
             return f"stdout: {bare}"
     return text

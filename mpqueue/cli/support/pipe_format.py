@@ -1,9 +1,11 @@
 """Let `put` and `import` learn the format in which `mpqueue get` writes to their pipe.
 
-`get` acks an item once it has been read, so a reader must refuse the wrong format before it reads.
-The data cannot show the format: a newline may separate two items or belong to one. `get` therefore
-announces the format with a POSIX record lock on the pipe. The lock does not affect other programs.
-The lock's offset encodes the format and the process ID, so that several writers can share a pipe.
+`get` acks an item as soon as it has been read from the pipe. A reader that expects a different
+format must therefore fail before it reads anything. It cannot tell the format from the data,
+because a newline may separate two items or be part of one. `get` therefore "announces" the format:
+it takes a POSIX record lock on the pipe, at an offset that encodes the format and its process ID.
+The reader looks for that lock. Other programs are not affected, and several writers can share a
+pipe.
 
 Other commands use these locks too. `exec` and `work` tell the reader that the pipe carries the
 output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
@@ -67,7 +69,8 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 
 def announce_codec(descriptor: int, codec: str) -> None:
     """Announce that `codec` encoded the bodies that this process writes to a pipe."""
-    # Spell the name with one lock per byte. The last lock is the one that readers look for first.
+    # Encode the name as a series of locks, one for each byte. Then take the lock that says that a
+    # codec is announced. Readers look for that lock first, so they never see a partial name.
     for index, byte in enumerate(codec.encode()[:_NAME_MAX]):
         _lock(descriptor, _name_offset(os.getpid(), index) + byte)
     _lock(descriptor, _codec_offset(codec) + os.getpid())
@@ -95,7 +98,8 @@ def has_other_codec(descriptor: int, codec: str) -> bool:
 
 
 def _codec_offset(codec: str) -> int:
-    # The first and last slots are unused, so that the ranges on both sides are never empty.
+    # Each codec has its own slot of lock offsets. Leave the first and last slots unused, so that
+    # has_other_codec() never tests a range of length 0 before or after a codec's slot.
     return _CODECS + (1 + zlib.crc32(codec.encode())) * _PIDS
 
 

@@ -42,8 +42,8 @@ def shown(enabled: bool = True) -> Iterator[None]:
 def stdout_is_hidden() -> bool:
     """Return whether stdout is neither a terminal, a pipe nor a socket.
 
-    Only then can its output not disturb a progress bar, because the reader of a pipe or a socket
-    may print to the terminal.
+    If so, output on stdout cannot garble a progress bar. A pipe or a socket is not safe, because
+    its reader may print the output to the terminal.
     """
     return not sys.stdout.isatty() and not stdin_pipe.is_stream(sys.stdout.fileno())
 

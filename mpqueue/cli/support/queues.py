@@ -38,9 +38,9 @@ def create(path: str, options: Mapping[str, Any], raw: bool = True) -> mpqueue.Q
 def put_count(queue: mpqueue.Queue[Any], estimate: int) -> int:
     """Return the number of items that this handle added, according to the queue's own count.
 
-    That count is exact, but the queue keeps it for at most `max_members` handles. For any other
-    handle, return `estimate`. This is the caller's count, which can miss a put that stored its item
-    and was then interrupted by a signal.
+    The queue's count is exact, but it exists for at most `max_members` handles. If this handle has
+    none, return `estimate`, which is the caller's own count. The estimate can be too low if a
+    signal interrupted a put after the item was stored.
     """
     own = (member for member in queue.members() if member.incarnation == queue._incarnation)
     return next((member.items_enqueued for member in own), estimate)

@@ -1,7 +1,8 @@
 """Read stdin without removing data from a pipe or a socket before it has been stored.
 
-`mpqueue get` acks an item once its last byte has left the pipe. Leaving the bytes in the pipe until
-the item is stored keeps it in the source queue if the reader refuses the item or is killed.
+In `mpqueue get A | mpqueue put B`, `get` acks an item once its last byte has left the pipe. `put`
+therefore only copies the bytes at first, and removes them from the pipe after it has stored the
+item. If `put` refuses the item or is killed, the item stays in queue A.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ def is_stream(descriptor: int) -> bool:
 
 
 def codec_options(descriptor: int) -> dict[str, str]:
-    """Wait for u32 frames on a pipe, and return their codec, if known, as a queue option."""
+    """Wait for input on a pipe of u32 frames, and return the writer's codec as a queue option.
+
+    The result is `{"codec": name}`, or `{}` if the writer has not named a codec (see `pipe_format`)
+    or the descriptor is not a pipe.
+    """
     if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
         return {}
     pipe_format.announce_reader(descriptor, "u32")

@@ -1,12 +1,14 @@
 """Write the output of successful jobs to the pipe on stdout, one job at a time, without blocking.
 
-`put` and `import` announce their format before they read, and remove an item from the pipe only
-after they have stored it. For these readers, the output of each job is made to end with a complete
-item, and the job is acked when its last byte has left the pipe. For any other reader, the job is
-acked when its output has been written.
+When a job is acked depends on the program that reads the pipe. `mpqueue put` and `mpqueue import`
+identify themselves and their input format before they read (see `pipe_format`), and remove an item
+from the pipe only after they have stored it. For these readers, the relay makes sure that each
+job's output ends with a complete item, for example by adding a newline, and acks the job when its
+last byte has left the pipe. For any other reader, the job is acked when its output has been
+written.
 
-A reader that removes input without an announcement is an ordinary program. Only the output of the
-first job is written until the kind of reader is known.
+At first the kind of reader is unknown, so only the first job's output is written. If the reader
+reads it without having identified itself, it is an ordinary program.
 """
 
 from __future__ import annotations
@@ -81,8 +83,8 @@ class StdoutRelay(AckGate):
         gone = stdout_pipe.reader_gone()
         delivered = self._written - (0 if self._form == _ORDINARY else self._reader.unread())
         items: list[Item[Any]] = []
-        # Ack nothing once stdout has stalled. The watchdog then replaces it with an empty pipe,
-        # which makes all output appear to have been read.
+        # Ack nothing after the watchdog has replaced a stalled stdout. The replacement is an empty
+        # pipe, so all output would wrongly appear to have been read.
         while self._sent and self._sent[0][0] <= delivered and not watchdog.stdout_stalled:
             items += self._sent.popleft()[1]
             self._stop_by = math.inf
@@ -108,7 +110,8 @@ class StdoutRelay(AckGate):
         return held
 
     def _fail(self, error: Exception) -> None:
-        # Write nothing more, because further output could run into an incomplete one.
+        # Once `_error` is set, nothing more is written. The last job's output may be incomplete,
+        # and the reader would take the next job's output as its continuation.
         self._error = self._error or error
 
     def _pump(self) -> None:
@@ -142,9 +145,9 @@ class StdoutRelay(AckGate):
         if not self._written:
             self._reader.make_room(first.size)
             self._report_at = time.monotonic() + _REPORT_AFTER_S
-        # Check for a read before looking up the reader's format. An mpqueue reader announces its
-        # format before it reads, so a live reader that has read without announcing one is an
-        # ordinary program.
+        # The order of these two checks matters. `put` and `import` announce their format before
+        # they read. So if data has been read, and afterward no format is announced and the reader
+        # is still alive, the reader is an ordinary program.
         has_read = self._reader.unread() < self._written
         self._form = pipe_format.reader_format(self._reader.descriptor)
         if self._form is None and has_read and not stdout_pipe.reader_gone():

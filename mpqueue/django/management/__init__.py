@@ -1,1 +1,1 @@
-"""Management commands, where Django looks for them."""
+"""The package in which Django looks for this application's management commands."""

@@ -289,7 +289,7 @@ def _history(view: Inspection) -> Iterator[Advice]:
 
 
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
-    # The counters in the control file are exact even if the scan skipped items.
+    # Prefer the totals from the control file to those of the scan, which may have skipped items.
     counts = report.counts._replace(**report.stated)
     text = f"{count(counts.depth, 'unacked item')} ({output.human_bytes(counts.backlog_bytes)})"
     now = read_stats(view)
@@ -358,13 +358,15 @@ def _retries(view: Inspection) -> Iterator[Advice]:
 
 
 def _fitting_limits(view: Inspection, report: Report, available: int) -> list[str]:
-    """Return the assignments that keep the segment files within `available` bytes.
+    """Return NAME=VALUE limits for `mpqueue set` that fit the segment files in `available` bytes.
 
-    `max_bytes` alone does not bound the files, because segments can be partly unused. The list is
-    empty if the resulting queue would have no room for more items.
+    Both `max_bytes` and `max_segments` are set. `max_bytes` alone does not limit the size of the
+    files, because segments can be partly unused. The list is empty if the queue would have no room
+    for more items under the new limits.
     """
     options, counts = view.options, report.counts
-    # Leave a tenth of the space for dead letters and other files, and one segment for copies.
+    # Compute how many segments fit. Set aside a tenth of the space for dead letters and other
+    # files, and one segment for the items that the consumer copies to the end of the queue.
     segments = available * 9 // 10 // options["segment_size"] - 1
     capacity = sizing.segment_capacity(options["segment_size"], segments)
     max_bytes = min(options["max_bytes"] or capacity, capacity)

@@ -29,8 +29,8 @@ from mpqueue.reader.segment import allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit, read_stats
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
-# An isolation with at least this much time left has no limit. That is the case for a consumer that
-# must keep the order.
+# If delivery is paused for at least this many more seconds to retry an item alone, treat the pause
+# as having no time limit. A consumer that must keep items in order pauses in that way.
 _FOREVER_S = 1e9
 _SEGMENTS_MAX = layout.RING // 2
 
@@ -82,8 +82,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
     if reached:
         text = f"puts are refused because the queue has reached {' and '.join(reached)}"
     elif refused:
-        # The size of the refused put is unknown, so suggest raising every limit that leaves at most
-        # four times as much space as the tightest one.
+        # The size of the refused put is unknown, so it may exceed more than one limit. Suggest
+        # raising the tightest limit, and any other that leaves at most four times as much space.
         reached = [name for name, left in free.items() if left <= 4 * min(free.values())]
         left = output.human_bytes(min(free.values()))
         if free.get("capacity") == min(free.values()):
@@ -180,8 +180,9 @@ def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str
 def valid_assignments(changes: dict[str, int], options: Mapping[str, Any]) -> list[str]:
     """Format `changes` as NAME=VALUE arguments that `mpqueue set` would accept.
 
-    `max_segments` is capped at its maximum, or raised to it if the other changes require that.
-    Return an empty list if the limits would contradict each other.
+    `max_segments` is never set above its highest allowed value. If the other changes need more
+    segments, `max_segments` is set to that highest value. Return an empty list if no valid
+    combination is found.
     """
     if "max_segments" in changes:
         if options["max_segments"] == _SEGMENTS_MAX:
@@ -200,7 +201,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         yield "the filesystem is read-only, so puts and acks fail; mount it read-write"
         return
     segment_size, control = view.options["segment_size"], view.source.control
-    # The queue needs recovery, after which the next put will start a new segment.
+    # Without live statistics, the queue needs recovery. The first put after recovery starts a new
+    # segment, so free space in the current segment does not count.
     if now is None or control is None:
         frame = sizing.average_frame(counts.backlog_bytes, counts.depth)
         empty, refused, has_room = not counts.depth, 0, False
@@ -224,8 +226,8 @@ def _disk(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]:
         else:
             yield f"{text}, but {lack}"
     else:
-        # Under a file size limit, test the full segment size, because a put that exceeds the limit
-        # does not fall back to a smaller segment.
+        # If `ulimit -f` is below the segment size, try to allocate a full-size segment. A put that
+        # hits this limit fails, whereas on a full disk it would try a smaller segment.
         limited = 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < segment_size
         size = max(segment_size, segment.size) if limited else segment.size
         if opening.size >= 0 and (failure := try_allocation(view.path, size + opening.size)):

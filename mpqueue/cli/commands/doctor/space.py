@@ -67,13 +67,15 @@ def for_opening(view: Inspection) -> Need:
     """
     key_window = view.options["key_window"] or 0
     need = _for_files(view, view.path, key_window)
-    # Finding the unused segments requires a full scan, so do it only if their space is needed.
+    # Recovery deletes unused segments, which frees space. Finding them requires a full scan, so
+    # count them only if the disk would otherwise be too full.
     if shortage(view.path, need) and not any(member.alive for member in view.members):
         for generation in _unused_segments(view):
             file = (view.path / layout.segment_name(generation)).stat()
             if file.st_nlink == 1:
                 need = need.plus(Need(-file.st_blocks * 512, -1))
-    # If only the control file is lost, recovery rewrites `keys` before it deletes any segment.
+    # If only the control file is missing, recovery rewrites the file `keys` before it deletes any
+    # segment. The space for that file must therefore be free from the start.
     if view.control is None and all((view.path / name).exists() for name in ("keys", "cursor")):
         keys = layout.page_aligned(layout.keys_bytes(key_window))
         return Need(max(need.size, keys), max(need.inodes, 1))
@@ -111,7 +113,10 @@ def _for_files(view: Inspection, path: Path, key_window: int) -> Need:
 
 
 def _unused_segments(view: Inspection) -> list[int]:
-    """Return the generations that recovery deletes before it creates a lost file."""
+    """Return the generations of the segments that hold no unresolved item and can be deleted.
+
+    Recovery deletes these segments before it recreates a missing control or cursor file.
+    """
     acks = view.acks
     needed = {
         frame.generation for frame in view.scan() if not acks.resolved(frame.seq, frame.state)

@@ -68,8 +68,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run commands until stopped, and return `Summary.exit_code`.
 
-    The code is 9 if an item was dead-lettered, unless a signal, corruption or an undecodable item
-    determines it.
+    The code is 9 if an item was dead-lettered. The codes for a signal, corruption or an undecodable
+    item take precedence over 9.
     """
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")

@@ -104,9 +104,10 @@ class Command(Child):
                     stderr=self.pipe.writing,
                     env={**environ, RUN_ID_VARIABLE: reaper.run_id},
                     process_group=0,
-                    # Let the child inherit the ProcessReaper's pipe, which closes on exec(). If the
-                    # supervisor dies while the child is starting, the open pipe makes the reaper
-                    # wait until the child can be found by its run ID.
+                    # If the supervisor dies, the ProcessReaper's pipe closes and the reaper kills
+                    # every process whose environment has the run ID. The child has that environment
+                    # only after exec(). Let it inherit the pipe, which it closes on exec(), so that
+                    # the reaper does not search too early.
                     close_fds=False,
                 )
         except BaseException:
@@ -127,8 +128,8 @@ class Command(Child):
     def has_exited(self) -> bool:
         """Return whether the process has exited, leaving it unreaped so its pid is not reused.
 
-        If stdout is collected, a successful command runs until its subprocesses have also closed
-        stdout, because its output is incomplete until then.
+        If stdout is collected and the command succeeded, return False until the command's
+        subprocesses have closed stdout too. The output is incomplete until then.
         """
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if status is None:
@@ -142,8 +143,10 @@ class Command(Child):
     def skipped_items(self) -> bool:
         """Return whether the finished command stopped reading before the last item of its batch.
 
-        An offset at a block boundary proves nothing. It is 0 if the command has mapped its input or
-        opened /dev/stdin, and `tac` reads the first block last.
+        The command's stdin is a file, so the file offset shows how far the command has read. The
+        result is False if the offset is a multiple of the block size, because the command may then
+        have read everything in another way. For example, the offset stays 0 if the command uses
+        mmap or opens /dev/stdin, and `tac` reads the blocks in reverse order.
         """
         return self.input_offset % _BLOCK != 0 and self.input_offset <= self.last_item_offset
 

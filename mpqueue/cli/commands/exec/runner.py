@@ -249,7 +249,8 @@ class Runner(Supervisor):
         elif command.timed_out:
             self._handle_failure(items, cause, command.pipe.tail)
         elif (number := self.shutdown.signal) and code in (-number, 128 + number):
-            # A service manager sends its signal to every process, so the item is not at fault.
+            # The command died from the same signal that is stopping this process, as when systemd
+            # signals every process of a service. The items are not at fault, so count no attempt.
             self.deliveries.release(items)
         elif code == 0:
             self.deliveries.release(items)
