@@ -5,14 +5,15 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.base import Base
 from mpqueue.codecs.plain import check_json_keys
-from mpqueue.codecs.schema import fingerprint
+from mpqueue.codecs.schema import fingerprint, has_loose_equality
 
 T = TypeVar("T")
 
@@ -100,6 +101,7 @@ class Msgspec(Base, Generic[T]):
             label = "" if schema is None or schema is False else f":{schema}"
         self.name = format + label
         self._arguments = type, format, schema
+        self._loose_equality = has_loose_equality(type)
         self._is_json = format == "json"
         self._to_builtins = partial(msgspec.to_builtins, builtin_types=(bytes, msgspec.Raw))
         self._encode: Callable[[T], bytes] = part.Encoder().encode
@@ -125,12 +127,12 @@ class Msgspec(Base, Generic[T]):
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
-        if received != value:
+        if self._loose_equality or received != value:
             # Check that decoding loses nothing, because msgspec silently drops undeclared fields
             # and rounds integers to floats.
             if (kept := self._encode(received)) != body:
                 _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
-            _check_same(value, received)
+            _check_same(value, received, self._encode)
         return body
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -180,33 +182,64 @@ def _check_fields(sent: object, received: object) -> None:
         )
 
 
-def _check_same(sent: Any, received: Any) -> None:
+def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> None:
     """Raise ValueError if decoding has changed a part of `sent`, at any depth.
 
-    Conversion to the declared type is not a change. For example, a dict may be decoded as a struct,
-    or a list as a set.
+    Plain values may take the declared type, as when a dict becomes a struct or a list a set.
     """
-    if (names := _field_names(sent)) is not None:
+    if type(received) in _SCALARS:
+        if received != sent and repr(received) != repr(sent):  # repr() handles NaN != NaN.
+            raise _changed(sent, received)
+    else:
+        for part, kept in _parts(sent, received, encode):
+            _check_same(part, kept, encode)
+
+
+def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator[tuple[Any, Any]]:
+    """Pair each part of `sent` with its decoded form. Raise ValueError if a part has none."""
+    names = () if isinstance(sent, Enum) and isinstance(received, Enum) else _field_names(sent)
+    if names is not None and type(received) is not tuple:
         if type(received) is not type(sent):
             raise _changed(sent, received)
         for name in names:
-            _check_same(getattr(sent, name, None), getattr(received, name, None))
+            yield getattr(sent, name, None), getattr(received, name, None)
     elif isinstance(sent, dict) and isinstance(received, dict):
-        # Pair each entry with the decoded entry that has the same key. If there is none, pair it by
-        # position, because the key may have been converted: JSON stores the key 1 as "1".
-        for (key, field), other in zip(sent.items(), itertools.cycle(received)):
-            kept = key if key in received else other
-            if not isinstance(key, int | float) and not isinstance(kept, int | float):
-                _check_same(key, kept)
-            _check_same(field, received[kept])
+        if len(received) < len(sent):
+            raise ValueError(
+                "the consumer would receive two dict keys as one; use keys of one type"
+            )
+        # Match entries by position if the key was converted. JSON has no numeric keys.
+        keys = {key: key for key in received}
+        for (key, field), other in zip(sent.items(), received, strict=False):
+            kept = keys.get(key, other)
+            if type(key) not in (int, float) and type(kept) not in (int, float):
+                yield key, kept
+            yield field, received[kept]
     elif isinstance(sent, dict):
-        for name in sent.keys() & (_field_names(received) or ()):
-            _check_same(sent[name], getattr(received, name))
-    elif isinstance(sent, list | tuple | set | frozenset) and isinstance(received, list | tuple):
-        for pair in zip(sent, received, strict=False):
-            _check_same(*pair)
-    elif type(received) in _SCALARS and received != sent and repr(received) != repr(sent):
-        raise _changed(sent, received)  # repr() handles NaN != NaN.
+        names = _field_names(received) or ()
+        encoded = getattr(received, "__struct_encode_fields__", names)
+        for key, name in zip(encoded, names, strict=True):
+            if key in sent:
+                yield sent[key], getattr(received, name)
+    elif isinstance(received, set | frozenset):
+        elements = {encode(each): each for each in received}
+        for each in sent:
+            if (body := encode(each)) in elements:
+                yield each, elements[body]
+            elif _field_names(each) is not None and each not in list(received):
+                raise _changed(each, each)
+    elif isinstance(sent, list | tuple | set | frozenset):
+        if config := getattr(received, "__struct_config__", None):  # The struct is array-like.
+            tag = [] if config.tag is None else [config.tag]
+            received = tag + [getattr(received, name) for name in received.__struct_fields__]
+        if not isinstance(received, list | tuple):  # msgspec.Raw keeps the encoded form.
+            return
+        if len(received) < len(sent):
+            raise ValueError(
+                f"the consumer would receive only {len(received)} of {len(sent)} elements; add "
+                "fields to the codec's type or shorten the value"
+            )
+        yield from zip(sent, received, strict=False)
 
 
 def _field_names(value: Any) -> Sequence[str] | None:

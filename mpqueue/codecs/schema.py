@@ -24,6 +24,25 @@ def fingerprint(type: Any) -> str:
     return blake2b(repr(shape).encode(), digest_size=DIGITS // 2).hexdigest()
 
 
+def has_loose_equality(type: Any) -> bool:
+    """Return whether a decoded value can differ from the original although the two are equal.
+
+    Named tuples and some enums ignore their class in comparisons. Dataclasses can ignore fields.
+    """
+    from msgspec.inspect import DataclassType, EnumType, NamedTupleType, type_info
+
+    pending: list[Any] = [type_info(type)]
+    seen = set()
+    while pending:
+        if isinstance(node := pending.pop(), NamedTupleType | EnumType | DataclassType):
+            return True
+        if id(node) not in seen:
+            seen.add(id(node))
+            names = getattr(node.__class__, "__struct_fields__", ())
+            pending += node if isinstance(node, tuple) else [getattr(node, name) for name in names]
+    return False
+
+
 def _shape(node: Any, above: tuple[int, ...]) -> object:
     """Describe a type as nested tuples. `above` lists the enclosing nodes to detect recursion."""
     if id(node) in above:

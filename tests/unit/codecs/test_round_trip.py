@@ -1,10 +1,11 @@
 """A codec rejects values that it could not return to the consumer."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
-from typing import Any
+from enum import IntEnum
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -130,3 +131,70 @@ def test_msgspec_rejects_a_value_that_decoding_would_change(form: Any) -> None:
     for kind, value in ((Price, Price(5)), (Point, OtherPoint()), (Any, Point())):
         with pytest.raises(ValueError, match="the consumer would receive a"):
             Msgspec(list[kind], form).encode([value])
+
+
+class Move(NamedTuple):
+    source: str
+    target: str
+
+
+class Reversed(NamedTuple):
+    target: str
+    source: str
+
+
+class Pair(msgspec.Struct, array_like=True, tag=True):
+    left: int
+    right: int
+
+
+class Renamed(msgspec.Struct, rename="camel"):
+    any_value: Any
+
+
+@dataclass(frozen=True)
+class Doubled:
+    number: int = field(compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "number", 2 * self.number)
+
+
+Color, Status = IntEnum("Color", "RED"), IntEnum("Status", "FAILED")
+ID = UUID(int=1)
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Move, Reversed("a", "b")),
+        (dict[str, list[Move]], {"a": [Reversed("a", "b")]}),
+        (set[Move], {Reversed("a", "b")}),
+        (Color, Status.FAILED),
+        (dict[Color, int], {Status.FAILED: 1}),
+        (Doubled, Doubled(1)),
+        (set[str], {ID}),
+        (dict[UUID, int], {ID: 1, str(ID): 1}),
+        (Pair, ["Pair", 1, 2, 3]),
+        (Renamed, {"anyValue": ID}),
+    ],
+)
+def test_msgspec_rejects_a_change_that_is_easy_to_miss(kind: Any, value: Any, form: Any) -> None:
+    with pytest.raises(ValueError, match=r"the consumer would receive|two dict keys"):
+        Msgspec(kind, form).encode(value)
+
+
+@pytest.mark.parametrize("form", ["json", "msgpack"])
+def test_msgspec_accepts_values_that_keep_their_meaning(form: Any) -> None:
+    move = Move("a", "b")
+    for kind, value, expected in (
+        (Move, ("a", "b"), move),
+        (tuple[Move, tuple[str, str]], (move, move), (move, move)),
+        (set[Move], [move, ["c", "d"]], {move, Move("c", "d")}),
+        (dict[Color, Color], {1: Color.RED}, {Color.RED: Color.RED}),
+        (set[UUID], [str(ID)], {ID}),
+        (Pair, ["Pair", 1, 2], Pair(1, 2)),
+    ):
+        codec = Msgspec(kind, form)
+        assert codec.decode(codec.encode(value)) == expected
