@@ -28,6 +28,7 @@ from mpqueue._sinks.database import Connection, Database, TransactionError, Weak
 from mpqueue._util import log
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
+from mpqueue.codecs.plain import check_json_keys
 from mpqueue.exceptions import Full, LockTimeout, MpqueueError, TooLarge
 from mpqueue.pipeline import _with_identity
 
@@ -111,11 +112,15 @@ class Outbox:
 
         Raises:
             TransactionError: The connection is in autocommit mode and no transaction is open.
+            ValueError: Two header names, such as 1 and "1", are equal as strings.
         """
         self._database.require_transaction()
+        text = json.dumps(dict(headers)) if headers else None
+        if text:
+            check_json_keys(text.encode())
         self._database.run(
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
-            [_native.body_of(body), json.dumps(dict(headers)) if headers else None],
+            [_native.body_of(body), text],
         )
 
     def watch(self, table: str) -> None:

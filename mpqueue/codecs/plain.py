@@ -79,8 +79,7 @@ def _refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
     for key, _ in pairs:
         if key in seen:
             raise ValueError(
-                f"JSON cannot represent two dict keys that both become {key!r}; use string keys "
-                "or MessagePack"
+                f"JSON cannot represent two dict keys that both become {key!r}; use string keys"
             )
         seen.add(key)
 

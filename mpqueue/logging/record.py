@@ -14,6 +14,7 @@ import time
 from typing import Any
 
 from mpqueue import Item
+from mpqueue.codecs.plain import check_json_keys
 
 _OWN_NAME = "mpqueue.logging"
 
@@ -64,24 +65,35 @@ _decoder = json.JSONDecoder()
 _scan = _decoder.scan_once  # type: ignore[attr-defined]
 
 
-def _as_json(values: dict[str, Any]) -> str:
+def _as_json(values: dict[str, Any]) -> bytes:
     try:
-        return _encoder.encode(values)
-    except Exception:  # For example, an invalid key, a cycle, NaN or excessive nesting.
-        return _encoder.encode({key: _safe(value, key == "extra") for key, value in values.items()})
+        body = _encoder.encode(values).encode("ascii")
+        if "extra" in values:
+            check_json_keys(body)
+    except Exception:  # For example, invalid or colliding keys, a cycle, NaN or excessive nesting.
+        safe = {key: _safe(value, key == "extra") for key, value in values.items()}
+        return _encoder.encode(safe).encode("ascii")
+    return body
 
 
 def _safe(value: Any, is_extra: bool) -> Any:
     """Return the value if JSON can represent it, and otherwise a string for it.
 
-    If `is_extra` is true and the value is a dict, each of its values is converted separately.
+    If `is_extra` is true and the value is a dict, each of its values is converted separately. A key
+    that is converted to a string gets trailing underscores until it is unique.
     """
     try:
-        _encoder.encode(value)
+        check_json_keys(_encoder.encode(value).encode("ascii"))
     except Exception:
-        if is_extra and type(value) is dict:
-            return {_text(name): _safe(value[name], False) for name in value}
-        return _text(value)
+        if not (is_extra and type(value) is dict):
+            return _text(value)
+        converted: dict[str, Any] = {}
+        for key, field in value.items():
+            name = key if isinstance(key, str) else _text(key)
+            while name is not key and (name in value or name in converted or name in _KNOWN):
+                name += "_"
+            converted[name] = _safe(field, False)
+        return converted
     return value
 
 
@@ -114,7 +126,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     extra = known.keys() - _KNOWN
     if extra:
         fields["extra"] = {name: known[name] for name in known if name in extra}
-    return _as_json(fields).encode("ascii")
+    return _as_json(fields)
 
 
 @functools.lru_cache(maxsize=64)

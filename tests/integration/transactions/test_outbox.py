@@ -374,6 +374,12 @@ def test_manually_inserted_rows_are_relayed_if_their_headers_are_valid(
     assert _taken(q) == [b"text"]
 
 
+def test_header_names_that_collide_as_strings_are_refused(sqlite: Backend) -> None:
+    outbox = Outbox(sqlite.connect())
+    with pytest.raises(ValueError, match="both become '1'"):
+        outbox.add(b"body", {1: "a", "1": "b"})
+
+
 def test_a_shared_connection_relays_no_uncommitted_rows(backend: Backend, q: mpqueue.Queue) -> None:
     connection = backend.connect()
     with Relay(connection, q) as relay:

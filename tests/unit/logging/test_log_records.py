@@ -139,3 +139,15 @@ def test_minimal_record_needs_only_four_fields() -> None:
 def test_malformed_record_raises_value_error(body: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         decode(body)
+
+
+@pytest.mark.parametrize(
+    ("extra", "expected"),
+    [
+        ({1: "a", "1": "b"}, {"1_": "a", "1": "b"}),
+        ({Path("x"): 1, "x": 2, Path("name"): 3}, {"x_": 1, "x": 2, "name_": 3}),
+        ({"codes": {1: "a", "1": "b"}, "n": 1}, {"codes": "{1: 'a', '1': 'b'}", "n": 1}),
+    ],
+)
+def test_keys_that_collide_as_strings_keep_their_values(extra: object, expected: object) -> None:
+    assert json.loads(encode(_record(extra=extra)))["extra"] == expected
