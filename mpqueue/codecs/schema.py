@@ -29,6 +29,7 @@ def has_loose_equality(type: Any) -> bool:
 
     Named tuples and some enums ignore their class in comparisons. Dataclasses can ignore fields.
     """
+    from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, type_info
 
     pending: list[Any] = [type_info(type)]
@@ -38,7 +39,7 @@ def has_loose_equality(type: Any) -> bool:
             return True
         if id(node) not in seen:
             seen.add(id(node))
-            names = getattr(node.__class__, "__struct_fields__", ())
+            names = node.__struct_fields__ if isinstance(node, Struct) else ()
             pending += node if isinstance(node, tuple) else [getattr(node, name) for name in names]
     return False
 
