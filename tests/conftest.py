@@ -18,6 +18,7 @@ import forked
 import mpqueue
 from mpqueue._core import semaphore
 from mpqueue._model import layout
+from mpqueue._util import uncommitted
 
 # Shells start background jobs with SIGINT ignored, and subprocesses would inherit that setting.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -37,6 +38,11 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_teardown() -> None:
     """On free-threaded Python, the thread tests prove nothing once an import enables the GIL."""
     assert "t" not in sys.abiflags or not sys._is_gil_enabled(), "an import has enabled the GIL"
+
+
+def pytest_runtest_setup() -> None:
+    """Keep a batch that one test leaves uncommitted from blocking an ack in a later test."""
+    uncommitted._thread_puts.set(None)
 
 
 def roll_back(copy: Path, queue: Path) -> None:

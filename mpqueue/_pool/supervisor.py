@@ -247,10 +247,12 @@ class Supervisor(ABC):
             return f"killed by signal {-code}"
 
     def _handle_shutdown(self) -> None:
-        if self.shutdown.requested:
+        if self.stopping or self.shutdown.requested:
+            # Take back the prefetched jobs first, so that none starts after stop() has announced
+            # the shutdown.
+            if self.has_role:
+                self.release_prefetched()
             self.stop()
-        if self.stopping and self.has_role:
-            self.release_prefetched()
         if self.monitor.output_stalled() and self.policy.grace is None:
             self._grace_ends = 0.0
         if self.shutdown.immediate:

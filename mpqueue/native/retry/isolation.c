@@ -96,8 +96,9 @@ static mpq_status postpone(struct mpq_consumer *consumer, struct mpq_entry *entr
 }
 
 /* Suspects and unread items take turns at being delivered (I4). Returns the nanoseconds until the
- * suspects' next turn, or 0 if a suspect may be delivered now. The unread items' turn lasts about
- * as long as the suspects' previous turn did, and at most ISOLATION_NS. */
+ * suspects' next turn, or 0 if a suspect may be delivered now. The unread items' turn lasts as long
+ * as the suspects' previous turn did, but ends at most twice ISOLATION_NS after that turn began. A
+ * suspect that arrives long after the previous one therefore does not wait. */
 static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
 {
     struct mpq_isolation *isolation = &consumer->isolation;

@@ -150,8 +150,9 @@ def test_close_reports_a_removal_that_no_earlier_call_detected(
 
 
 BLOCKED = {
-    "put": "lambda: q.put(b'never')",
-    "put_many": "lambda: q.put_many([b'never'])",
+    # A put in the consumer's only thread would raise Full after a second, so close the consumer.
+    "put": "lambda: (c.close(), q.put(b'never'))",
+    "put_many": "lambda: (c.close(), q.put_many([b'never']))",
     "reserve": "lambda: [c.take() for _ in range(9)]",
     "reserve_many": "lambda: [c.ack_many(c.reserve_many(1)) for _ in range(9)]",
     "wait": "lambda: [(c.skip(), c.wait()) for _ in range(9)]",
