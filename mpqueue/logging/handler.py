@@ -218,6 +218,12 @@ class QueueHandler(logging.handlers.QueueHandler):
 
     def _send(self, record: logging.LogRecord) -> None:
         try:
+            if watch.listeners and (causes := watch.causes(self.queue.uuid)):
+                # The queue's own listener is logging. Allow one round, so that the loop ends.
+                if all(map(records.is_feedback, causes)):
+                    self.dropped += 1
+                    return
+                record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
             if watch.is_retried(record):

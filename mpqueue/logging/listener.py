@@ -181,10 +181,12 @@ class QueueListener(logging.handlers.QueueListener):
         A queue error ends the thread and is reported by `threading.excepthook`.
         """
         with contextlib.closing(self._watch), self._consumer:
+            watch.listeners[threading.get_ident()] = self._consumer.queue.uuid, self._batch
             try:
                 while self._step():
                     pass
             finally:
+                del watch.listeners[threading.get_ident()]
                 self._release_batch()
 
     def _step(self) -> bool:

@@ -194,6 +194,18 @@ def notice(level: int, message: str, created: float | None = None) -> logging.Lo
     return record
 
 
+def as_feedback(record: logging.LogRecord) -> logging.LogRecord:
+    """Return a copy of a record that is marked as logged by a handler of the queue's listener."""
+    marked = copy.copy(record)
+    marked.mpqueue_feedback = True
+    return marked
+
+
+def is_feedback(record: logging.LogRecord) -> bool:
+    """Return whether a record was marked by `as_feedback()` or is a diagnostic from `notice()`."""
+    return hasattr(record, "mpqueue_feedback") or record.name == _OWN_NAME
+
+
 def payload(item: Item[Any]) -> bytes:
     """Return the decoded body of an item, as JSON if it is not bytes. Raises CodecError."""
     value = item.value

@@ -131,6 +131,8 @@ class _Wrapped:
 
 _attempts: dict[int, Attempt] = {}  # The current attempt of each listener, by thread ID.
 _wrapped: dict[int, _Wrapped] = {}
+# The UUID of each listener's queue and its current batch, by thread ID.
+listeners: dict[int, tuple[str, list[tuple[Any, Attempt]]]] = {}
 # Use logging's own lock. A separate lock could deadlock, because logging holds its lock while it
 # creates handlers.
 _lock = logging._lock  # type: ignore[attr-defined]
@@ -402,6 +404,14 @@ def is_retried(record: logging.LogRecord) -> bool:
         return False
     queued = attempt.record
     return attempt.buffering or record.created == queued.created or _quotes(record, queued)
+
+
+def causes(uuid: str) -> list[logging.LogRecord]:
+    """Return the records that this thread is writing or flushing as the listener of a queue."""
+    listened, batch = listeners.get(threading.get_ident(), ("", []))
+    if listened != uuid or (attempt := _current()) is None:
+        return []
+    return [attempt.record] if attempt.record else [each.record for _, each in batch if each.record]
 
 
 def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

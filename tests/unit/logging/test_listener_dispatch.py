@@ -141,3 +141,26 @@ def test_a_disconnected_socket_handler_is_detected_in_a_subclass(
             super().emit(record)
 
     assert listen(open_queue(), Tagging(str(tmp_path / "absent"), None)) == (3, 0)
+
+
+@pytest.mark.parametrize("method", ["emit", "flush"])
+def test_a_handler_that_logs_into_its_own_queue_does_not_loop(
+    open_queue: OpenQueue, logger: logging.Logger, method: str
+) -> None:
+    q, written = open_queue(), []
+    logger.addHandler(producer := QueueHandler(q))
+
+    class Client(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            written.append(record.getMessage())
+            if method == "emit" and len(written) < 5:
+                logger.warning("POST")
+
+        def flush(self) -> None:
+            if method == "flush" and len(written) < 5:
+                logger.warning("POST")
+
+    logger.warning("one")
+    with QueueListener(q, Client()):
+        q.join()
+    assert (written, producer.dropped) == (["one", "POST"], 1)

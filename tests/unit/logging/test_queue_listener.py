@@ -120,11 +120,11 @@ def test_stop_does_not_wait_for_later_records(open_queue: OpenQueue) -> None:
     handler = Collector()
 
     class LogsOnEmit(Collector):
-        """A handler that logs a new record for each record it receives."""
+        """A handler that puts a new record for each record it receives."""
 
         def emit(self, record: logging.LogRecord) -> None:
             super().emit(record)
-            _log(q, "more")
+            q.put(mpqueue.logging.encode(record))  # QueueHandler would end this loop.
 
     handler = LogsOnEmit()
     listener = QueueListener(q, handler)
