@@ -259,9 +259,9 @@ class _Importer:
 
     def flush(self) -> None:
         """Wait until the items that were put are as durable as the queue's policy requires."""
-        ticket, self._ticket = self._ticket, None
-        if ticket is not None:
-            self._queue._await_flush(ticket)
+        if self._ticket is not None:
+            self._queue._await_flush(self._ticket)
+            self._ticket = None
 
     def _encrypted(self, entry: framing.Entry) -> framing.Entry:
         encode, metadata = self._queue._encode, entry.metadata
@@ -425,7 +425,7 @@ class _Importer:
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
         if self.done > put:
             text += f", {self.done - put} already imported"
-        return text
+        return text if self._ticket is None else f"{text}, but they may not be durable"
 
 
 def _entries(

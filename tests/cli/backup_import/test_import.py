@@ -6,6 +6,7 @@ The subcommands run in the test process. Each library creates its own source fil
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import json
 import os
@@ -13,6 +14,7 @@ import re
 import sqlite3
 import struct
 import sys
+import threading
 import time
 from collections.abc import Callable
 from importlib import import_module
@@ -28,6 +30,7 @@ from mpqueue._model import extension, layout
 from mpqueue.cli import main
 from mpqueue.cli.commands import import_
 from mpqueue.cli.formats import framing
+from mpqueue.cli.support import exit_codes
 
 Run = Callable[..., tuple[int, bytes, str]]
 
@@ -648,3 +651,33 @@ def test_items_that_differ_only_in_headers_are_all_imported(
     copies = b"".join(line.replace(b"everyone", name) for name in (b"a", b"b", b"a"))
     assert run("import", tmp_path / "target", stdin=copies)[0] == 0
     assert len(drained(tmp_path / "target")) == 2
+
+
+@pytest.mark.parametrize("durability", ["group", "sync"])
+def test_a_failed_background_flush_is_reported(
+    run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch, durability: Any
+) -> None:
+    mpqueue.Queue(spool, durability=durability, key_window=8).close()
+    await_flush, close, failed = mpqueue.Queue._await_flush, mpqueue.Queue.close, threading.Event()
+    unsynced = []
+
+    def fail_in_background(queue: mpqueue.Queue, ticket: int) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            with (spool / "control").open("r+b") as control:  # Do what a failed flush does.
+                control.seek(layout.CONTROL.offset("poison_errno"))
+                control.write(struct.pack("<i", errno.EIO))
+            failed.set()
+        failed.wait()
+        await_flush(queue, ticket)
+
+    def record_and_close(queue: mpqueue.Queue) -> None:
+        unsynced.append(queue.stats().unsynced_items)
+        with contextlib.suppress(mpqueue.MpqueueError):  # The import itself must report the error.
+            close(queue)
+
+    monkeypatch.setattr(mpqueue.Queue, "_await_flush", fail_in_background)
+    monkeypatch.setattr(mpqueue.Queue, "close", record_and_close)
+    code, _, err = run("import", spool, stdin=b'{"body": "a"}\n{"body": "b"}\n')
+    assert (code, unsynced) == (exit_codes.IO_ERROR, [2]), err
+    assert os.strerror(errno.EIO) in err
+    assert "2 items were put, but they may not be durable" in err
