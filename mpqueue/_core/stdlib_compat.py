@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from collections.abc import Callable
 from types import EllipsisType
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Any, Generic
 
 from typing_extensions import TypeVar
 
@@ -19,6 +20,9 @@ from mpqueue.exceptions import Closed, ConsumerBusy, Full
 T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
+
+pool_is_deadlocked: Callable[[Any, int], bool] | None = None
+"""In a worker process, a function that reports a blocked put and returns the pool's verdict."""
 
 
 def check_timeout(timeout: float | None) -> None:
@@ -35,15 +39,20 @@ def check_delay(delay: float | None) -> None:
         raise ValueError(f"delay must be a number of seconds from 0 to 1e9, not {delay}")
 
 
+def progress_of(stats: Stats) -> int:
+    """Return a number that increases whenever an item is put or resolved."""
+    return stats.next_seq + stats.items_resolved
+
+
 class StdlibMixin(Generic[T]):
     """Mixin that provides the consuming methods of `queue.Queue`."""
 
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The monotonic times at which _put_blocked() first and last found a put deadlocked: the queue
-    # was full, and the waiting thread was also the consumer.
-    _self_blocked = (0.0, 0.0)
+    # The monotonic times at which _refuse_deadlock() first and last saw the current stall, and the
+    # queue's progress count during that stall.
+    _self_blocked = (0.0, 0.0, 0)
 
     if TYPE_CHECKING:
 
@@ -99,17 +108,42 @@ class StdlibMixin(Generic[T]):
         # If greenlet is imported, assume that another greenlet may be consuming, because
         # active_count() does not count greenlets.
         alone = threading.active_count() == 1 and "greenlet" not in sys.modules
-        if alone and self._own_consumer() is not None and self.full():
-            now, (first, last) = time.monotonic(), self._self_blocked
-            first = first if now - last < 2 * STALL_WARN_SECONDS else now
-            self._self_blocked = first, now
-            if now - first >= STALL_WARN_SECONDS:
-                self._self_blocked = 0.0, 0.0
-                raise Full(
-                    f"{self.path}: the queue is full, and put() would wait forever because the "
-                    "only thread of this process is also the consumer; nothing was put. Ack items "
-                    "before putting more, consume in another thread, or raise the queue's limit"
-                )
+        main = threading.current_thread() is threading.main_thread()
+        self._refuse_deadlock("the only thread of this process" if alone else "", main)
+
+    def _refuse_deadlock(self, only_worker: str, blocks_job: bool) -> None:
+        """Raise Full if the puts that wait for space keep the consumer from freeing any.
+
+        Args:
+            only_worker: A description of the blocked caller if nothing else in this process can
+                settle an item, or else "".
+            blocks_job: Whether the caller blocks the running job, if this is a worker process.
+        """
+        if only_worker and self._own_consumer() is not None:
+            if self._stalled_at() is None:
+                return
+            cause = f"{only_worker} is also the consumer"
+        elif blocks_job and pool_is_deadlocked is not None:
+            if (progress := self._stalled_at()) is None or not pool_is_deadlocked(self, progress):
+                return
+            cause = "every running job of its worker pool is waiting for space"
+        else:
+            return
+        self._self_blocked = 0.0, 0.0, 0
+        raise Full(
+            f"{self.path}: the queue is full, and put() would wait forever because {cause}; "
+            "nothing was put. Raise the queue's limit, put into another queue, or ack items "
+            "before putting more"
+        )
+
+    def _stalled_at(self) -> int | None:
+        """Return the queue's progress count if calls have seen no change for STALL_WARN_SECONDS."""
+        now, progress = time.monotonic(), progress_of(self.stats())
+        first, last, before = self._self_blocked
+        if progress != before or now - last >= 2 * STALL_WARN_SECONDS:
+            first = now
+        self._self_blocked = first, now, progress
+        return progress if now - first >= STALL_WARN_SECONDS else None
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Return the value of the next item, as `queue.Queue.get` does.

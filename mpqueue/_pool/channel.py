@@ -53,6 +53,7 @@ Kind = Literal[
     "retry",
     "rejected",
     "undecodable",
+    "blocked",  # The job waits for space in the queue. `position` is the queue's progress count.
     "compressing",  # The worker has a compressed file open. `cause` is its path.
     "exiting",  # The worker has written its output, or `cause` says why it could not.
 ]
@@ -142,6 +143,14 @@ class WorkerEnd:
             del batch
             self.send(Report("finished"))
 
+    def is_deadlocked(self, progress: int) -> bool:
+        """Return True if `Channel.refuse_put()` was called, or else report the put as blocked."""
+        if os.pread(self.batch.fileno(), 8, 0) == progress.to_bytes(8):
+            os.pwrite(self.batch.fileno(), bytes(8), 0)
+            return True
+        self.send(Report("blocked", progress))
+        return False
+
     def send(self, report: Report) -> None:
         """Send a report to the supervisor."""
         _exit_if_closed(self.tokens.fileno())
@@ -174,6 +183,13 @@ class Channel:
             pickle.dump(batch, file, pickle.HIGHEST_PROTOCOL)
             file.truncate()
         self._socket.sendall(JOB * len(batch) + END)
+
+    def refuse_put(self, progress: int) -> None:
+        """Make the put that the worker has reported as blocked at `progress` raise Full.
+
+        The answer overwrites the batch, which the worker has already loaded.
+        """
+        os.pwrite(self.worker_end.batch.fileno(), progress.to_bytes(8), 0)
 
     def recall(self) -> bytes:
         """Take back and return the one-byte tokens that the worker has not read from its socket.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from mpqueue._core import stdlib_compat
 from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
@@ -80,6 +81,12 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         end.end_output()
         end.send(Report("ready"))
         pid = os.getpid()
+        stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
+            os.getpid() == pid
+            and job.running is not None
+            and queue.uuid == application.queue.uuid
+            and end.is_deadlocked(progress)
+        )
         try:
             _run_jobs(end, application.queue._bound_codec, handler, loop, files)
         except BaseException:

@@ -78,6 +78,8 @@ class Worker(Child):
         self.working = False
         """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0
+        self.blocked_at: int | None = None
+        """The queue's progress count when the running job last reported a blocked put."""
         self.recalled = False
         """Whether the jobs that had not started were taken out of the batch."""
 
@@ -89,7 +91,7 @@ class Worker(Child):
 
     def send(self, items: list[Item[Any]]) -> None:
         """Give an idle process a batch."""
-        self.items, self.first = items, 0
+        self.items, self.first, self.blocked_at = items, 0, None
         self.channel.send([(i.body, i.id, i.attempts, i.headers, i.enqueued_at) for i in items])
         self.working, self.recalled, self.sent_at = True, False, time.monotonic()
 

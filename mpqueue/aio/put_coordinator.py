@@ -13,6 +13,7 @@ from collections import OrderedDict
 from typing import Any
 
 from mpqueue._core.queue import Queue
+from mpqueue.aio.deadlock import has_reserved
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full
 
@@ -27,6 +28,8 @@ class PutCoordinator:
         self.loop = asyncio.get_running_loop()
         self.turns: OrderedDict[asyncio.Future[None], asyncio.TimerHandle | None] = OrderedDict()
         """The turn and timeout timer of each waiting put, in FIFO order. Only the first writes."""
+        self.consuming: set[asyncio.Future[None]] = set()
+        """The turns of the puts without a timeout whose tasks process items."""
         self._expired: set[asyncio.Future[None]] = set()
         self._full: Full | None = None
         self._queue = queue
@@ -48,6 +51,8 @@ class PutCoordinator:
         elif deadline is not None:
             timer = self.loop.call_at(deadline, self._expire, turn)
         self.turns[turn] = timer
+        if deadline is None and has_reserved.get():
+            self.consuming.add(turn)
         return turn
 
     def leave(self, turn: asyncio.Future[None]) -> None:
@@ -56,6 +61,7 @@ class PutCoordinator:
         if (timer := self.turns.pop(turn)) is not None:
             timer.cancel()
         self._expired.discard(turn)
+        self.consuming.discard(turn)
         if was_first:
             self._full = None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call

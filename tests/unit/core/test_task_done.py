@@ -669,16 +669,18 @@ def test_join_raises_instead_of_waiting_for_its_own_thread(
         assert q.join()
 
 
+@pytest.mark.parametrize("links", [1, 3])
 def test_put_raises_instead_of_waiting_for_its_own_consumer(
-    opener: Open, monkeypatch: pytest.MonkeyPatch
+    opener: Open, monkeypatch: pytest.MonkeyPatch, links: int
 ) -> None:
     monkeypatch.setattr("mpqueue._core.stdlib_compat.STALL_WARN_SECONDS", 0)
     monkeypatch.setattr(threading, "active_count", lambda: 1)
     monkeypatch.delitem(sys.modules, "greenlet", raising=False)
-    with opener(capacity=1) as q, q.consumer() as consumer:
+    monkeypatch.setattr("mpqueue.stores.producer.POLL_S", 0.01)
+    with opener(capacity=links) as q, q.consumer() as consumer:
         q.put(b"page")
         with consumer.reserve(), pytest.raises(mpqueue.Full, match="also the consumer"):
-            q.put(b"link")
+            q.put(b"link") if links == 1 else q.put_many([b"link"] * links)
         assert len(q) == 0
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
+from mpqueue._core import stdlib_compat
 
 initialized: list[str] = []
 
@@ -38,6 +39,15 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
             subprocess.Popen(["sleep", "600"], stdin=connection.fileno())
         connection.sendall(f"{name}\n".encode())
         connection.recv(1)
+
+
+def put_follow_up(directory: str, name: str, how: str = "sync") -> None:
+    from mpqueue.aio import AsyncQueue
+
+    stdlib_compat.STALL_WARN_SECONDS = 0
+    with mpqueue.Queue(Path(directory, "spool")) as queue:
+        value = [directory, f"1{name}", "ok"]
+        queue.put(value) if how == "sync" else asyncio.run(AsyncQueue(queue).put(value))
 
 
 def fail(directory: str, name: str) -> None:
@@ -78,6 +88,7 @@ def break_the_worker(directory: str, name: str) -> None:
 
 
 ACTIONS: dict[str, Any] = {
+    "put": put_follow_up,
     "ok": lambda *_: None,
     "block": block,
     "fail": fail,

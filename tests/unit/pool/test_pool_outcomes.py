@@ -16,6 +16,7 @@ import pytest
 
 import mpqueue
 import pool_jobs
+from mpqueue._pool.scheduler import Scheduler
 from mpqueue.codecs import Aes
 from pool_rig import Rig
 from pool_rig import rig as rig
@@ -229,3 +230,27 @@ def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.Monke
     rig.put("ok")
     rig.run()
     assert rig.attempts() == {0: [1]}
+
+
+@pytest.mark.parametrize("how", ["sync", "async"])
+def test_one_put_raises_if_every_job_waits_for_space(rig: Rig, how: str) -> None:
+    rig.q.set_options(capacity=2)
+    rig.put("put", "put", argument=how)
+    assert rig.run(max_attempts=1) == mpqueue.Summary(done=2, failed=1, dead_lettered=1)
+    (letter,) = rig.q.dead
+    assert "every running job of its worker pool is waiting" in letter.reason
+
+
+def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    check, checks = Scheduler._break_deadlock, []
+
+    def count(*arguments: Any) -> None:
+        check(*arguments)
+        checks.append(rig.attempts())
+        if sum(0 in started for started in checks) == 2:
+            rig.blocked().close()
+
+    monkeypatch.setattr(Scheduler, "_break_deadlock", count)
+    rig.q.set_options(capacity=2)
+    rig.put("block", "put")
+    assert rig.run(max_attempts=1) == mpqueue.Summary(done=3)
