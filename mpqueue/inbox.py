@@ -48,7 +48,7 @@ class _Acked(NamedTuple):
     key: str
     seq: int
     explicit: bool  # The key comes from a `once-id` header.
-    unique: bool  # The queue cannot contain a copy of the item.
+    unique: bool  # The queue cannot contain another item with the same key.
 
 
 class _WatchedList(list[T]):

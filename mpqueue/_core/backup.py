@@ -319,10 +319,16 @@ class _Snapshot:
     def _newest_meta(self) -> bytes:
         """Return the newer of the two records in `meta`, changed to give the copy its own UUID.
 
-        The original's UUID is added to the list of previous ones, and the first open of the copy
-        replaces the new UUID once more. `meta` is read again here because it stores upper bounds on
-        the sequence numbers and segment numbers in use, and these must cover everything that was
-        copied.
+        Item IDs start with the queue's UUID. The original and the copy both continue from the same
+        sequence number, so with one UUID they could give different items the same ID. The copy
+        therefore gets a new UUID. It records the original's UUID and current epoch in
+        `previous_uuids`, so that the items that were copied keep their IDs.
+
+        One backup can be restored several times, and each restored queue needs a different UUID
+        too. Recovery therefore generates another one when such a queue is first opened.
+
+        `meta` is read again here because it stores upper bounds on the sequence numbers and segment
+        numbers in use, and these must cover everything that was copied.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]

@@ -94,7 +94,9 @@ class StateFile:
         self._progress: descriptors.Descriptor | None = None
         if name == NAME and found is not None:
             state = newest(found, read(queue.path, queue._files_uuid, PROGRESS_NAME))
-        elif name == NAME:  # The totals restart at 0, so they cannot be compared with the copy's.
+        elif name == NAME:
+            # The new file starts its totals at 0, so the larger totals in `progress` would wrongly
+            # look newer. Delete that file.
             (self._directory / PROGRESS_NAME).unlink(missing_ok=True)
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()

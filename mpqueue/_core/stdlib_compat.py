@@ -22,7 +22,10 @@ T = TypeVar("T", default=bytes)
 _JOIN_POLL_SECONDS = 0.05
 
 pool_is_deadlocked: Callable[[Any, int], bool] | None = None
-"""In a worker process, a function that reports a blocked put and returns the pool's verdict."""
+"""In a pool worker, a function that tells the supervisor that a put is waiting for space.
+
+It returns True if the supervisor has found that all jobs are waiting, so that the put must fail.
+"""
 
 
 def check_timeout(timeout: float | None) -> None:

@@ -31,7 +31,7 @@ _INTERRUPTS = frozenset({"KeyboardInterrupt", "SystemExit", "BaseException"})
 class Verdict(enum.IntEnum):
     """What the bytecode says about a task_done() call, in increasing order of severity."""
 
-    PLAIN = 0  # The item is finished, and later calls from the same function need no check.
+    PLAIN = 0  # Like FINISHED, and later calls from the same function need no check.
     FINISHED = 1  # The item is finished.
     INTERRUPTED = 2  # The call can be reached only by catching one of _INTERRUPTS.
     YIELDS = 3  # The function can yield or return the value to its caller before task_done().

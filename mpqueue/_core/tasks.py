@@ -60,7 +60,9 @@ PAUSE_AFTER_ITEMS = 256
 PAUSE_AFTER_SECONDS = 2.0
 PAUSE_SECONDS = 0.5
 PAUSE_MAX_SECONDS = 5.0
-PAUSE_SPACING = 20  # Pauses that time out take at most about 1/20 of the time.
+# If items are passed between threads and a pause times out, get() does not pause again for this
+# many times the length of a pause.
+PAUSE_SPACING = 20
 
 TOO_MANY = "task_done() called too many times: no item from get() is unfinished in this process"
 NOT_ITS_OWN = (
@@ -732,7 +734,7 @@ class Tasks(FastTasks):
         prolonged = now - stall[1] >= SLOW_WARN_SECONDS
         noticeable = now - stall[1] >= STALL_WARN_SECONDS
         problem = "unacked items " + ("block further deliveries" if withheld else "fill the queue")
-        if self._others_working():  # A slow worker is not an error.
+        if self._others_working():  # Another thread may still finish the items, so only warn.
             if prolonged and (withheld or self.deferred):
                 self._warn(problem)
             return

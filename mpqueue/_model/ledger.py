@@ -107,7 +107,7 @@ class Base(NamedTuple):
 
 
 Bases = tuple[Base, ...]
-"""The bases of a queue, oldest first. Each restore and each decision to skip records adds one."""
+"""A queue's `Base` ranges, oldest first. Each restore and each decision to skip adds one."""
 
 
 def invalidated(receipt: int) -> int:

@@ -53,7 +53,7 @@ Kind = Literal[
     "retry",
     "rejected",
     "undecodable",
-    "blocked",  # The job waits for space in the queue. `position` is the queue's progress count.
+    "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
     "compressing",  # The worker has a compressed file open. `cause` is its path.
     "exiting",  # The worker has written its output, or `cause` says why it could not.
 ]

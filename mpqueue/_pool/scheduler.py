@@ -207,8 +207,11 @@ class Scheduler(Supervisor):
     def _break_deadlock(self, worker: Worker) -> None:
         """Make the worker's put raise if every job waits for space and no other job can start."""
         if self.stopping and self.policy.grace is not None:
-            return  # The end of the grace period releases the jobs without counting an attempt.
-        with contextlib.suppress(MpqueueError):  # The worker's put reports the error.
+            # The jobs will be stopped when the grace period ends, which counts no attempt. Making
+            # their puts raise now would count one.
+            return
+        # If stats() fails, ignore the error. The worker's own put will report it.
+        with contextlib.suppress(MpqueueError):
             stats, busy = self.queue.stats(), self.busy()
             progress = progress_of(stats)
             has_spare = len(busy) < self._staffing.processes and not self.stopping

@@ -79,7 +79,7 @@ class Worker(Child):
         """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0
         self.blocked_at: int | None = None
-        """The queue's progress count when the running job last reported a blocked put."""
+        """The value of progress_of() when the running job last reported a blocked put."""
         self.recalled = False
         """Whether the jobs that had not started were taken out of the batch."""
 

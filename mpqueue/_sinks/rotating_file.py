@@ -88,7 +88,9 @@ class Checkpoint(NamedTuple):
     appending: bool = True  # Whether part of a batch may follow `size`.
     lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
     head: int = 0  # A hash of the start of the first line.
-    start_epoch: int = 0  # The position before the first entry of the file, or an earlier one.
+    # With `start_seq`, a queue position that precedes the first entry of the file. If the file
+    # loses all its entries, writing resumes from this position.
+    start_epoch: int = 0
     start_seq: int = 0
 
 
@@ -332,7 +334,8 @@ class RotatingFile:
         self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
         self._position = last
         if self._size == len(data):
-            self._head = _hash_first_line(data)  # The file may already have been truncated.
+            # Hash `data` instead of reading the file, which log rotation may already have emptied.
+            self._head = _hash_first_line(data)
         if self._rewind is not None and (self._lines or self._size == len(data)):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
@@ -406,7 +409,7 @@ class RotatingFile:
         """Move `position` back if the open file lost its last entries before it was rotated."""
         if self._inode and _bytes_before(self._fd, self._size) == self._tail:
             return
-        if not self._is_current_file():  # _adopt() checks a file that was not rotated.
+        if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
             self._check_end(self._fd)
 
     def _check_rotated_copy(self) -> None:

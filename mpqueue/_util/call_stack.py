@@ -18,7 +18,9 @@ from typing import Any
 
 # The packages that can run unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "uvloop"}
-_SUSPEND_SECONDS = 1.0  # The longest wait for a task to suspend after it has submitted a call.
+# A task that has passed a call to another thread suspends soon afterward. This is the longest time
+# to wait for that.
+_SUSPEND_SECONDS = 1.0
 _last_call = threading.local()  # The last executor call in this thread, and its awaiting task.
 
 

@@ -19,7 +19,8 @@ def poll(process: Popen[Any]) -> int | None:
         try:
             pid, status = os.waitpid(process.pid, os.WNOHANG)
         except ChildProcessError:
-            process.returncode = 255  # Popen must not use the pid again.
+            # Any status keeps Popen from signaling or waiting for this pid, which may be reused.
+            process.returncode = 255
             raise
         if pid:
             process.returncode = os.waitstatus_to_exitcode(status)

@@ -67,7 +67,7 @@ class ControlFlow:
         for each in before:
             if each.opname not in ("YIELD_VALUE", "ASYNC_GEN_WRAP", "CALL_INTRINSIC_1"):
                 return each.opname == "LOAD_CONST"
-            if each.is_jump_target:  # The value is a conditional expression.
+            if each.is_jump_target:  # The yielded value comes from a conditional expression.
                 break
         return False
 

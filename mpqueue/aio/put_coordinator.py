@@ -27,9 +27,12 @@ class PutCoordinator:
     def __init__(self, queue: Queue[Any], threads: ThreadPool) -> None:
         self.loop = asyncio.get_running_loop()
         self.turns: OrderedDict[asyncio.Future[None], asyncio.TimerHandle | None] = OrderedDict()
-        """The turn and timeout timer of each waiting put, in FIFO order. Only the first writes."""
+        """The waiting puts, oldest first. Only the first one may write its item.
+
+        Each key is a *turn*, the future on which a put waits. Its value is the put's timeout timer.
+        """
         self.consuming: set[asyncio.Future[None]] = set()
-        """The turns of the puts without a timeout whose tasks process items."""
+        """The turns of the puts that have no timeout and come from a task that also consumes."""
         self._expired: set[asyncio.Future[None]] = set()
         self._full: Full | None = None
         self._queue = queue

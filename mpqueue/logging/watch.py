@@ -464,7 +464,8 @@ def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:
 
     `logging.shutdown()` and `dictConfig()` close all handlers, even if a listener still uses them.
     """
-    if isinstance(handler, logging.FileHandler):  # In other modes, emit() reopens the file.
+    # A closed FileHandler drops records only in mode "w". In other modes it reopens the file.
+    if isinstance(handler, logging.FileHandler):
         return handler.stream is None and handler.mode == "w" and getattr(handler, "_closed", False)
     kind: Any = type(handler)
     if getattr(kind, "flush", None) is logging.handlers.MemoryHandler.flush:

@@ -137,7 +137,9 @@ def newest(state: State, progress: State | None) -> State:
 
 def current_contents(directory: Path) -> bytes:
     """Return the contents of `forward`, with the header that `newest()` selects."""
-    try:  # Read the copy first, so that a running forwarder cannot make it the newer one.
+    # Read `progress` first. If it were read second, a running forwarder could update both files in
+    # between, and `forward` would wrongly appear to be out of date.
+    try:
         progress = sector_record.unpack(read_file(directory / PROGRESS_NAME), _decode)
     except (FileNotFoundError, FormatError):
         progress = None

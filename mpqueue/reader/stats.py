@@ -325,7 +325,8 @@ def _disk_bytes(path: Path) -> int:
     return total
 
 
-Files = list[tuple[int, int]]  # Pairs of generation and size. The size includes the _CORRUPT flag.
+# Pairs of generation and file size. The lowest bit of the size is the _CORRUPT flag.
+Files = list[tuple[int, int]]
 
 
 def _files(control: Control) -> tuple[Files, Files]:

@@ -179,7 +179,7 @@ def _check(
         findings, skipped = _dead_letters(inspection.path / "dead", deep, sample)
         findings = inspection.findings + findings
         if had_dead_letters and not (inspection.path / "dead").exists():
-            text = "is missing although items were dead-lettered: any that it still held are lost"
+            text = "is missing although items were dead-lettered; any dead letters it had are lost"
             findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
         findings += forward_file.check(inspection.path, inspection.meta.files_uuid)

@@ -126,7 +126,9 @@ class Headroom:
                 return write()
             except NoSpace:
                 if _adds_items(store, ops) and not fits_in_files(step):
-                    return write()  # reusable() may have returned space to the filesystem.
+                    # fits_in_files() calls reusable(), which may have returned space to the
+                    # filesystem, so try once more.
+                    return write()
                 if not self.release(step):
                     raise
                 step *= 2

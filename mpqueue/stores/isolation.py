@@ -46,14 +46,14 @@ class Isolation:
     def __init__(self, in_flight: Mapping[int, object]) -> None:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
-        self._extra = 0  # That suspect's earlier attempts beyond max_attempts.
+        self._extra = 0  # How many attempts beyond max_attempts that suspect had already used.
         # Until this monotonic time, other items that were in flight during the crash may not be
         # delivered while `_suspect` is in flight.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         # The seq and delivery of an item that was still in flight when suspects stopped waiting.
         self._long_job: tuple[int, object] = (0, object())
-        self._turn_began = 0.0  # When the first suspect of the current turn was delivered, or 0.
+        self._turn_began = 0.0  # When the suspects' current turn began (see I4), or 0.
         self._next_turn = 0.0  # Until this time, unread items go before suspects.
         self._waiting = False  # A suspect is waiting for the items in flight to be settled.
         self.refused = False  # The last call to resume() returned False.

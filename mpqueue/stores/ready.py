@@ -36,7 +36,7 @@ class ReadyItems:
         self._ranks: dict[int, int] = {}
         self._next_retry_rank = _FIRST_RETRY_RANK
         self._pass_end = 0  # The current drain() omits items with this rank or a higher one.
-        self._others_end = 0  # Unread items below this seq go before the items with a rank.
+        self._others_end = 0  # Unread items below this seq go before repeated failures (I1).
 
     def __len__(self) -> int:
         return len(self._sorted)

@@ -86,8 +86,10 @@ def run(args: argparse.Namespace) -> int:
                 continue
             write(encode(record, record.body))
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
-        if pipe:  # The announcement ends when this process exits.
-            pipe.wait("its reader needs to learn the codec")
+        # The reader learns the codec from a lock that this process holds on the pipe. Exiting
+        # releases the lock, so wait until the output has been read.
+        if pipe:
+            pipe.wait("the reader cannot detect the codec after export has exited")
         if _has_dead_letters(view.path):
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"

@@ -107,7 +107,9 @@ def run(args: argparse.Namespace) -> int:
         try:
             for entries in batches:
                 importer.put(entries)
-                if piped:  # The next read removes these entries from the pipe.
+                # The next read removes these entries from the pipe, and `get` then acks them.
+                # They must be durable first.
+                if piped:
                     importer.flush()
                 else:
                     importer.start_flush(background)

@@ -62,7 +62,7 @@ class Entry(NamedTuple):
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
-    Unlike `codec`, it also allows a destination queue that stores plain bytes.
+    If only this field is set, and not `codec`, the item can also go into a queue of plain bytes.
     """
     id: bytes = b""
     """The text of the item ID that is packed in `metadata.origin`."""

@@ -190,10 +190,13 @@ OPTIONS: Mapping[str, Option] = {
         delays, "retry delays after each failure, or none", "TIME,...", "0s,1s,4s,16s,64s,256s"
     ),
     "backoff_jitter": Option(
-        fraction, "shorten each retry delay at random by up to this much, 0 to 1", "FRACTION", "0"
+        fraction,
+        "shorten each retry delay at random by up to this fraction, 0 to 1",
+        "FRACTION",
+        "0",
     ),
     "dead_retain": Option(
-        _or_none(duration), "age at which a sweep deletes dead letters, above 0", "TIME", "none"
+        _or_none(duration), "age after which dead letters can be deleted, above 0", "TIME", "none"
     ),
     "codec": Option(
         _codec, "codec that the Python API uses, such as json or msgpack", "NAME", "bytes"

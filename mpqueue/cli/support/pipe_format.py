@@ -27,7 +27,7 @@ AMBIGUOUS = "ambiguous"
 """The format of a single item whose body contains the separator that follows it."""
 
 JOBS = "jobs"
-"""The format of `exec` and `work`, which end the output of each job as the reader requires."""
+"""The format of `exec` and `work`. They end each job's output with the reader's separator."""
 
 OWN_ITEM = (
     "comes from this queue or its dead letters, so --key-from could drop it as a duplicate of "

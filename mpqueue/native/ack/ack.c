@@ -121,7 +121,9 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
      * a different word from the one that contains `seq`, commit that word first. */
     if (consumer->record_open && (uint32_t)(seq >> 5) != record->word_value >> 32) {
         write_record(consumer);
-        consumer->record_changed = true; /* The next commit must still wake waiters. */
+        /* write_record() woke nobody, so make sure that the next commit runs and wakes the
+         * waiters. */
+        consumer->record_changed = true;
     }
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     const bool found = entry->seq == seq;

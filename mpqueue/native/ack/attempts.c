@@ -117,7 +117,8 @@ void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *ent
 void mpq_attempts_defer(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (consumer->alone != 0) /* The new item, too, could crash the consumer. */
+    /* The item that was alone in flight is no longer the only one that could cause a crash. */
+    if (consumer->alone != 0)
         end_alone(consumer);
 }
 

@@ -21,11 +21,12 @@ struct mpq_entry {
     uint32_t extent;
     uint32_t token;
     uint32_t heap_index; /* index in the heap of ready items, leases or delays, or 0 */
-    uint16_t attempts; /* includes the attempts before a move */
+    uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
     uint8_t state; /* enum mpq_entry_state */
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
     bool prefetched : 1; /* in flight, but the application has not received it yet */
-    bool confirmed : 1; /* see attempts.c */
+    /* The attempt is known not to have failed because of another item. See attempts.c. */
+    bool confirmed : 1;
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
     bool copied : 1; /* The frame is a copy of a delayed item, as made by compaction. */
     bool held : 1; /* The entry has left the ack window. A held entry is always marked. */

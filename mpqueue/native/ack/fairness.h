@@ -9,7 +9,7 @@
 /* The heap consumer->ready delivers the item with the lowest rank first. The rank is normally a
  * seq. An item that has failed at least twice usually gets a higher rank in one of three ranges,
  * which start at these values. fairness.c lists the exceptions. */
-#define MPQ_RANK_OVERDUE (1ULL << 62) /* an already due retry that a previous consumer left */
+#define MPQ_RANK_OVERDUE (1ULL << 62) /* a retry that was due when the consumer found it */
 #define MPQ_RANK_CRASHED (2ULL << 62) /* an item that was in flight when a consumer crashed */
 #define MPQ_RANK_RETRY (3ULL << 62) /* any other retry */
 

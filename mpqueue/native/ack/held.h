@@ -39,7 +39,7 @@ struct mpq_held {
     uint64_t marks_end; /* All marks are below this position. */
     uint32_t reads; /* uses of the mappings since their pages were last released */
     uint32_t detached; /* the number of detached segments, including trimmed ones */
-    bool disk_short; /* See mpq_held_check_disk(). */
+    bool disk_short; /* The disk is low on free space. See mpq_held_check_disk(). */
     /* Set when a segment below the ack window can be freed or trimmed, so that the cursor writer
      * thread runs reclamation. */
     bool emptied;

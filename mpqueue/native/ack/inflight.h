@@ -100,9 +100,9 @@ struct mpq_consumer {
      * disables the fast path of reserve. Delivering another item resets it. */
     uint64_t alone;
     uint32_t next_token;
-    bool supervised; /* See mpq_supervise(). */
+    bool supervised; /* The caller counts attempts itself. See mpq_supervise(). */
     bool failed; /* See mpq_consumer_set_failed(). */
-    bool ordered; /* See mpq_keep_order(). */
+    bool ordered; /* Items are delivered in order. See mpq_keep_order(). */
     uint32_t supervised_attempts; /* replaces max_attempts if `supervised` is set */
     uint32_t moving; /* entries in state MPQ_ENTRY_MOVING */
     uint64_t compact_after_ns; /* earliest time to retry a failed compaction */

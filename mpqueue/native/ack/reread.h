@@ -11,7 +11,7 @@ struct mpq_scan_result {
     uint64_t offset;
     struct mpq_frame_info frame;
     uint16_t attempts; /* deliveries so far */
-    bool confirmed, marked; /* see struct mpq_entry */
+    bool confirmed, marked; /* see the fields of the same names in struct mpq_entry */
     mpq_status status; /* why the scan stopped */
 };
 

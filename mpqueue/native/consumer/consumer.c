@@ -267,7 +267,8 @@ static mpq_status release_role(struct mpq_consumer *consumer, struct mpq_error *
     mpq_notify_stop(consumer);
     mpq_cursor_writer_stop(consumer);
     mpq_dead_letter_close(consumer);
-    (void)confirm_attempts(consumer); /* If this fails, the close counts as a crash. */
+    /* If this fails, the next consumer treats the items in flight as if this one had crashed. */
+    (void)confirm_attempts(consumer);
     mpq_status status = MPQ_OK;
     if (mpq_load(queue->control->poison_errno) == 0)
         status = mpq_cursor_sync_on_close(consumer, error);

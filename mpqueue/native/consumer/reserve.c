@@ -329,11 +329,13 @@ static mpq_status reserve_many_guarded(struct mpq_consumer *consumer, struct mpq
     *taken = 0;
     volatile uint64_t bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const bool compact = must_compact(consumer, count); /* The fast path does not check this. */
+    /* Check for compaction here, because the fast path does not. */
+    const bool compact = must_compact(consumer, count);
     while (*taken < count) {
         uint64_t maximum = UINT64_MAX;
         if (max_bytes != 0 && *taken != 0) {
-            if (bytes >= max_bytes) /* Stop here even if the next item is empty. */
+            /* The byte limit is reached, so do not add even an empty item. */
+            if (bytes >= max_bytes)
                 break;
             maximum = max_bytes - bytes;
         }

@@ -289,7 +289,9 @@ static MPQ_INLINE mpq_status find_position(struct mpq_queue *queue,
             return MPQ_OK;
         }
     }
-    claim->need = MPQ_NEED_LOCK; /* All ROLL_MAX segments are too small, so retry later. */
+    /* None of the next ROLL_MAX segments is large enough for the claim, so the caller must try
+     * again. */
+    claim->need = MPQ_NEED_LOCK;
     return MPQ_AGAIN;
 }
 

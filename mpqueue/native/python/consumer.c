@@ -670,7 +670,7 @@ static PyMethodDef consumer_methods[] = {
      "Move one batch of dead letters, from the start of the given tuple, to the given queue.\n"
      "Returns the number moved, which is 0 if the first dead letter was corrupt."},
     {"_redrive_skip", consumer_redrive_skip, METH_O,
-     "Keep a dead letter reserved until the consumer closes, without counting an attempt."},
+     "Skip a dead letter: keep it reserved until the consumer closes, and count no attempt."},
     {"_report_losses", consumer_report_losses, METH_NOARGS,
      "Log pending events, and pass any unreported losses to on_loss if it is set."},
     {"nack", FAST(consumer_nack),

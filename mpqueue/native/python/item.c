@@ -671,10 +671,11 @@ static PyMethodDef item_methods[] = {
      "Like release(), but ignore errors such as a stale reservation."},
     {"_set_prefetched", item_set_prefetched, METH_O,
      "_set_prefetched($self, prefetched, /)\n--\n\n"
-     "Mark whether the item is reserved but not yet delivered. ack_up_to() ignores such items,\n"
-     "and their leases restart when the mark is cleared."},
+     "Set whether the item is prefetched: reserved, but not yet passed to the application.\n"
+     "ack_up_to() ignores a prefetched item. Clearing the flag restarts the item's lease."},
     {"_count_attempt", item_count_attempt, METH_NOARGS,
-     "_count_attempt($self, /)\n--\n\nCount this delivery; see Consumer._supervise()."},
+     "_count_attempt($self, /)\n--\n\n"
+     "Count this delivery as an attempt; see Consumer._supervise()."},
     {"__enter__", item_enter, METH_NOARGS, NULL},
     {"__exit__", item_exit, METH_VARARGS, NULL},
     {"__reduce__", item_reduce, METH_NOARGS, NULL},

@@ -112,7 +112,8 @@ static PyMethodDef functions[] = {
     {"watch_interrupts", module_watch_interrupts, METH_NOARGS,
      "Start counting the signals that raise KeyboardInterrupt."},
     {"count_put", module_count_put, METH_NOARGS,
-     "Count a put that finishes later, and return the number of such puts so far."},
+     "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
+     "Return the number of such puts so far."},
     {"puts_started", module_puts_started, METH_NOARGS, "Return the number of count_put() calls."},
     {"interrupts", module_interrupts, METH_NOARGS,
      "Return the number of counted signals in the main thread, and 0 in any other thread."},

@@ -196,12 +196,16 @@ struct typed_object {
 struct reserved_object {
     PyObject_HEAD struct role *role;
     struct reserved_object *next, **link; /* in handle->batches; `link` points to this batch */
-    PyObject *data; /* a bytearray for a buffer; bytes or a View for a run */
+    /* A bytearray if the bodies were copied into a buffer. For a run (see below), bytes or a
+     * View. */
+    PyObject *data;
     struct reserved_entry {
         uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
     } *entries; /* NULL for a run */
     uint8_t *done; /* NULL, or a flag per item that is set by ack(which) and nack(which) */
-    uint64_t seq, token, stride; /* run only: first seq, first token, bytes per frame */
+    /* Only for a run, which is a series of adjacent items of equal size: the first seq, the first
+     * token, and the bytes per frame. */
+    uint64_t seq, token, stride;
     size_t length; /* run only: the size of each body */
     size_t count, capacity; /* number of items, and number of entries allocated */
     size_t used; /* buffer only: the total size of the bodies */

@@ -435,8 +435,8 @@ static PyMethodDef queue_methods[] = {
      "Publish an encoded body without waiting for its flush.\n\n"
      "The arguments are body, headers, timeout, and optionally key, delay and metadata. Returns\n"
      "(seq, ticket). Pass the ticket to _await_flush() unless it is None.\n\n"
-     "A timeout of None means that the call must not block. It then returns None and puts\n"
-     "nothing if it would have to wait, the queue is full, or the body exceeds 64 KiB.\n\n"
+     "A timeout of None means that the call must not block. Such a call puts nothing and returns\n"
+     "None if it would have to wait, the queue is full, or the body exceeds 64 KiB.\n\n"
      "For an import, pass the item's metadata instead of a delay. If an imported item is a\n"
      "duplicate, the seq is 0."},
     {"_count_dropped", queue_count_dropped, METH_NOARGS,
@@ -506,8 +506,9 @@ static PyMethodDef queue_methods[] = {
      "Flush the items that the \"interval\" durability policy has not written to disk yet,\n"
      "and make later puts under that policy wait for a flush."},
     {"_open_semaphore", queue_open_semaphore, METH_VARARGS,
-     "Open the semaphore with the given name, st_dev and st_ino (0 if unknown). If the name\n"
-     "is None, or the semaphore is missing or differs from that of other members, use a futex."},
+     "Open the semaphore with the given name, st_dev and st_ino (0 if unknown).\n\n"
+     "The handle waits on a futex instead if the name is None, the semaphore is missing, or\n"
+     "the other members use a different semaphore."},
     {"_report_events", queue_report_events, METH_VARARGS,
      "Do nothing. Subclasses override this to log events."},
     {"__class_getitem__", Py_GenericAlias, METH_O | METH_CLASS, "Queue[T], for type checkers."},

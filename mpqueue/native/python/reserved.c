@@ -592,9 +592,9 @@ static PyMethodDef reserved_methods[] = {
 
 static PyMemberDef reserved_members[] = {
     {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
-     "The concatenated bodies of a buffer, or the segment memory that a run spans."},
+     "The concatenated bodies from _reserve_buffer(), or the frames from _reserve_run()."},
     {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
-     "The distance in bytes between the starts of consecutive bodies in a run."},
+     "The distance in bytes between the starts of consecutive bodies from _reserve_run()."},
     {NULL, 0, 0, 0, NULL},
 };
 

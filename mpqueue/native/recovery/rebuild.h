@@ -38,7 +38,9 @@ struct mpq_rebuild_state {
     /* The number of unresolved sequence numbers that the scan has accounted for so far, either by
      * finding their frames or by counting them as missing. */
     uint64_t accounted;
-    uint64_t missing_end; /* items missing after the last frame, for the consumer to report */
+    /* The number of items that are missing after the last frame. The consumer reports them as
+     * lost. */
+    uint64_t missing_end;
     bool missing_head; /* files are missing before the first frame */
     bool any_file; /* A segment at or above the window start has a valid header. */
     bool restored; /* This is the first open of a backup, which does not count as a recovery. */

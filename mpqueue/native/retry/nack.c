@@ -117,7 +117,8 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
         !mpq_heap_reserve(consumer->queue->io, &consumer->delays))
         return false;
     mpq_heap_remove(&consumer->ready, entry);
-    entry->confirmed = true; /* A mark stores a due time only for a confirmed attempt. */
+    /* Confirm the attempt, because the frame's mark could not store the due time otherwise. */
+    entry->confirmed = true;
     mpq_delay_begin(consumer, entry,
                     mpq_deadline_after(consumer,
                                        separate_backoff(consumer->queue, entry->attempts)));

@@ -317,7 +317,9 @@ static mpq_status rejoin(struct mpq_queue *queue, const struct mpq_call *call,
     for (unsigned i = 0; i < MPQ_MAX_MAPPINGS; i++)
         if (queue->maps[i] != NULL) {
             queue->maps[i]->flushed_before = false;
-            queue->maps[i]->inherited_end = UINT64_MAX; /* The parent shares the open file. */
+            /* The child shares the parent's open file, so it treats all frames in the mapping as
+             * inherited. See `inherited_end`. */
+            queue->maps[i]->inherited_end = UINT64_MAX;
         }
     struct mpq_file_lock open_lock = MPQ_NO_FILE_LOCK;
     mpq_status status =

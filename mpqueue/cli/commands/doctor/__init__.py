@@ -366,7 +366,8 @@ def _fitting_limits(view: Inspection, report: Report, available: int) -> list[st
     """
     options, counts = view.options, report.counts
     # Compute how many segments fit. Set aside a tenth of the space for dead letters and other
-    # files, and one segment for the items that the consumer copies to the end of the queue.
+    # files. Subtract one segment, because the consumer may use max_segments + 1 segments when it
+    # copies items to the end of the queue, as compaction does.
     segments = available * 9 // 10 // options["segment_size"] - 1
     capacity = sizing.segment_capacity(options["segment_size"], segments)
     max_bytes = min(options["max_bytes"] or capacity, capacity)
