@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import os
 import shutil
 import signal
 import sys
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -30,9 +31,24 @@ OpenQueue = Callable[..., mpqueue.Queue]
 RunPython = Callable[..., str]
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Exempt the collected tests from garbage collection, which would scan them repeatedly."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """Import each test file under a lock, so that only the first worker has to compile it."""
+    if isinstance(collector, pytest.Module):
+        # Collection repeats a failed import and reports the error.
+        with collector.path.open() as file, contextlib.suppress(Exception, pytest.skip.Exception):
+            fcntl.flock(file, fcntl.LOCK_EX)
+            _ = collector.obj
 
 
 def pytest_runtest_teardown() -> None:

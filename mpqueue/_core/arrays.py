@@ -29,7 +29,8 @@ def put(
     _refuse_codec(queue, queue._encode)
     if not isinstance(array, numpy.ndarray) or isinstance(array, numpy.ma.MaskedArray):
         raise TypeError(
-            f"{type(array).__name__} is not a plain numpy array; call numpy.asarray() first"
+            f"put_array() needs a numpy array without a mask, not {type(array).__name__}; convert "
+            "it with numpy.asarray()"
         )
     if array.dtype.hasobject:
         raise TypeError(f"dtype {array.dtype} contains Python objects, which have no raw bytes")

@@ -200,7 +200,9 @@ class Ledger:
         return [part for span in spans for part in span.clip(after, until)]
 
     def rewind(self, position: Position, records: int) -> Position:
-        """Return the new sink offset after a sink at `position` loses its last `records` records.
+        """Return the sink offset that results if the last `records` records are lost.
+
+        `position` is the sink offset before the loss.
 
         If the ledger does not show exactly which records those are, the result may be too low, but
         it is never too high.

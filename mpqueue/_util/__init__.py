@@ -1,1 +1,1 @@
-"""Small helpers that do not depend on queues."""
+"""Small helpers that the other layers share. None of them opens a queue."""

@@ -47,8 +47,8 @@ class Isolation:
         self._in_flight = in_flight
         self._suspect = 0  # The suspect that was delivered most recently.
         self._extra = 0  # How many attempts beyond max_attempts that suspect had already used.
-        # Until this monotonic time, other items that were in flight during the crash may not be
-        # delivered while `_suspect` is in flight.
+        # While `_suspect` is in flight, it blocks the other items that were in flight during the
+        # crash. The block ends at this monotonic time at the latest.
         self._exclusion_end = 0.0
         self._wait_end = 0.0  # When suspects stop waiting for the items in flight, or 0.
         # The seq and delivery of an item that was still in flight when suspects stopped waiting.

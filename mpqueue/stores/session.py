@@ -143,7 +143,9 @@ class Database:
             Closed: The store was closed, or it cannot be used in this process.
         """
         if self._closed:
-            raise Closed(f"{self._path}: the store was closed; close its queue first")
+            raise Closed(
+                f"{self._path}: the store is closed; keep it open until its queue has been closed"
+            )
         if self._session.stale:
             with self._resuming.setdefault(os.getpid(), threading.RLock()):
                 if self._session.stale:

@@ -237,6 +237,6 @@ def _time(seconds: Any, what: str) -> int:
 
 
 def _ns(seconds: float) -> int:
-    """Convert seconds to nanoseconds so that dividing by 1e9 restores the same float."""
+    """Convert seconds to nanoseconds. Converting the fraction separately avoids rounding errors."""
     whole = int(seconds)
     return whole * 1_000_000_000 + round((seconds - whole) * 1e9)
