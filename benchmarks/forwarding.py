@@ -48,7 +48,9 @@ class _Forward(systems.System):
         with load("mpqueue").Queue("queue", durability="none") as queue:
             for batch in _bodies(count):
                 queue.put_many(batch)
-            sink = forward.open_sink(self._url, create=True)
+            # A NATS cluster before 2.10 is refused by default.
+            weak = self.name.endswith("nats-cluster")
+            sink = forward.open_sink(self._url, create=True, allow_weak=weak)
             forwarder = forward.Forwarder(queue, sink, batch=BATCH)
             forwarder.check()  # Creates the PostgreSQL tables.
             yield

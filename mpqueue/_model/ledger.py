@@ -102,8 +102,8 @@ class Base(NamedTuple):
     """The UUID under which an earlier queue sent the records, or "" if the operator chose to skip
     all records up to `position`. The earlier bases then do not apply to the current destination."""
     receipt: int = 0
-    """The position that the sink's server assigned to the last of these records, or to a later
-    record with the same UUID."""
+    """The sink's receipt for the last of these records, or for a later record with the same UUID.
+    """
 
 
 Bases = tuple[Base, ...]
@@ -113,8 +113,8 @@ Bases = tuple[Base, ...]
 def invalidated(receipt: int) -> int:
     """Return `receipt` as a negative number, to show that the sink lacks the confirmed record.
 
-    A receipt is the sink's own position of a record. The result is its bitwise complement, so the
-    sink can recover the receipt and use it to find the storage that holds the earlier records.
+    A receipt is a value that a sink defines and uses to detect a loss. The result is its bitwise
+    complement, so the sink can recover the receipt and check the earlier records with it.
     """
     return receipt if receipt < 0 else ~receipt
 

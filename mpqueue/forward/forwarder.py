@@ -22,7 +22,7 @@ from contextlib import closing, suppress
 from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
-from mpqueue._core.forward_state import StateFile
+from mpqueue._core.forward_state import SYNC_S, StateFile
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
@@ -61,8 +61,8 @@ class Forwarder:
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
             tell whether the sink has lost them. This happens if the sink has a new address or name
-            and no items from this queue, if the queue has no record of what was sent, or if a NATS
-            server has restarted and messages are gone. "resend" treats the items as lost by the
+            and no items from this queue, if the queue has no record of what was sent, or if the
+            sink's storage has changed and items are gone. "resend" treats the items as lost by the
             sink, "skip" sends only queued items, and None raises `SinkRefused`.
         on_warning: Receives warnings for the operator. By default they are logged.
 
@@ -270,11 +270,11 @@ class Forwarder:
         interval: float,
     ) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
-        checked_at = time.monotonic()
+        checked_at, wait = time.monotonic(), timeout
         while True:
             heartbeat()
             try:
-                batch = feed.take(0 if once else self._linger, timeout)
+                batch = feed.take(0 if once else self._linger, wait)
             except Sealed:
                 return
             except Corrupt as error:  # The consumer has skipped the corrupt data.
@@ -284,6 +284,7 @@ class Forwarder:
             if batch is not None:
                 reconciler.verify_bases()
                 self._deliver(feed, reconciler, batch)
+                wait = min(timeout, SYNC_S)  # Sync the confirmation soon if no batch follows.
                 continue
             # Stop if the queue is poisoned. It cannot be recovered while this handle is open.
             if self._queue.stats().poisoned:
@@ -299,6 +300,8 @@ class Forwarder:
                     )
                 reconciler.save_receipt()
                 self._note_success()
+            reconciler.sync()
+            wait = timeout
 
     def _pause(self, error: SinkUnavailable) -> None:
         now = time.monotonic()

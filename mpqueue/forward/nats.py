@@ -45,7 +45,15 @@ from mpqueue.forward.nats_errors import (
     count_accepted,
     sink_error,
 )
-from mpqueue.forward.nats_receipt import REMOVED_MODULUS, Receipt, hash_created, hash_server
+from mpqueue.forward.nats_receipt import (
+    REMOVED_MODULUS,
+    Receipt,
+    hash_created,
+    hash_offset,
+    hash_servers,
+)
+from mpqueue.forward.nats_retention import discarding_limit, find_consumers
+from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
@@ -85,6 +93,8 @@ class NatsSubject:
         self.name = ",".join(map(redacted, urls))
         if not all(parts.hostname for parts in listed):
             raise ValueError("the URL has no host; use nats://HOST")
+        if any(parts.path.strip("/") for parts in listed):
+            raise ValueError("a NATS URL has no path; remove the text after the hosts")
         self.receipt = 0
         self._servers = [
             parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
@@ -98,11 +108,12 @@ class NatsSubject:
         self._warned = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
-        self._server = 0  # A hash of the connected server's id, or of the stream's leader.
+        self._leader = ""  # The id of the stream's leader on this connection.
+        self._running: Servers
         self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = _NO_OFFSET
-        self._restart_hides_loss = False  # Whether a rollback at a restart can look like a purge.
+        self._trusts_removals = False  # Whether allow_weak exempts the stream from restart checks.
         self._acked: str | None = None
         # The stream's permanent consumers at the last check. The set is empty if allow_weak is set,
         # or if the stream does not have interest retention.
@@ -129,7 +140,7 @@ class NatsSubject:
         self._acked, self._offered = source.acked, source.offered
         saved = Receipt.unpack(source.receipt)
         self._reordered = saved.seq if saved.reordered else 0
-        self._server, self._repair_until = 0, _NO_OFFSET
+        self._leader, self._repair_until = "", _NO_OFFSET
         self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
@@ -175,6 +186,8 @@ class NatsSubject:
         self._failures = []
 
         async def on_error(error: Exception) -> None:
+            if self._running.note_denial(error):
+                return
             self._failures.append(error)
             if FORBIDDEN in str(error).lower():
                 await stop_waiting()
@@ -185,6 +198,7 @@ class NatsSubject:
 
         self._answered = asyncio.Event()
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
+        self._running = Servers(self._client, self._options.timeout_s)
         try:
             await self._client.connect(
                 self._servers,
@@ -232,10 +246,11 @@ class NatsSubject:
         config, self._state = found.config, found.state
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
-        server = hash_server(leader if self._clustered else self._client._server_info["server_id"])
-        if self._server not in (0, server):  # Only a new connection checks for gaps.
+        if self._clustered and self._leader not in ("", leader):
+            # Only a new connection checks for gaps.
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
-        self._server = server
+        self._leader = leader
+        await self._running.refresh(found.cluster if self._clustered else None)
         if self._clustered and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
@@ -249,7 +264,7 @@ class NatsSubject:
                 "messages; use another stream"
             )
         interest = config.retention == api.RetentionPolicy.INTEREST and not self._options.allow_weak
-        self._consumers = await self._find_consumers() if interest else set()
+        self._consumers = await find_consumers(self._request, self._subject) if interest else set()
         if interest and not self._consumers:
             raise SinkUnavailable(
                 f"the stream {self._stream} has interest retention but no consumers of "
@@ -269,7 +284,7 @@ class NatsSubject:
                 f"the stream {self._stream} is stored in memory, so a restart would empty it; use "
                 "file storage, or pass --allow-weak"
             )
-        if (limit := _discarding_limit(config)) and not self._options.allow_weak:
+        if (limit := discarding_limit(config)) and not self._options.allow_weak:
             raise SinkRefused(
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
@@ -282,11 +297,15 @@ class NatsSubject:
                 "restart of its server could appear to be purged; run nats "
                 f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
             )
-        # A restarted server can lose messages but keep its sequence counter, which looks as if they
-        # were removed on purpose. Treat such messages as possibly lost, except in a cluster, or if
-        # allow_weak is set and readers or limits routinely remove messages.
-        routine = self._options.allow_weak and (self._readers_remove or limit)
-        self._restart_hides_loss = not (self._clustered or routine)
+        if self._clustered and self._running.version < (2, 10) and not self._options.allow_weak:
+            raise SinkRefused(
+                "the cluster has a server with NATS {}.{}, which cannot sync every write, so a "
+                "power cut on one replica can lose confirmed messages; upgrade to 2.10 or later "
+                "and set sync_interval: always, or pass --allow-weak".format(*self._running.version)
+            )
+        if not self._options.allow_weak:
+            self._running.check_answered()
+        self._trusts_removals = self._options.allow_weak and bool(self._readers_remove or limit)
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
@@ -354,30 +373,18 @@ class NatsSubject:
             raise SinkUnavailable(NO_LEADER)
         return found, created, leader
 
-    async def _find_consumers(self) -> set[tuple[str, str]]:
-        """Return the name and creation time of each permanent consumer of the queue's subject.
-
-        Temporary consumers do not count. If one expires, a stream with interest retention discards
-        the messages that the consumer has not read.
-        """
-        consumers: list[Any] = []
-        while page := (await self._request("CONSUMER.LIST", offset=len(consumers)))["consumers"]:
-            consumers += page
-        return {
-            (each["name"], each["created"])
-            for each in consumers
-            if each["config"].get("durable_name")
-            and not (each["config"].get("inactive_threshold") or each["config"].get("mem_storage"))
-            for pattern in each["config"].get("filter_subjects")
-            or [each["config"].get("filter_subject") or ">"]
-            if _matches(pattern, self._subject)
-        }
-
     def _receipt_for(self, seq: int, offset: Offset) -> int:
         removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
-        return Receipt(seq, reordered, self._created, self._server, repairing, removed).pack()
+        running = hash_servers(self._running.ids)
+        return Receipt(seq, reordered, self._created, running, repairing, removed).pack()
+
+    def _may_have_lost(self, saved: Receipt) -> bool:
+        """Return whether a missing confirmed message must not be assumed to have been removed."""
+        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
+        restarted = bool(saved.servers) and not saved.has_survivor(self._running.ids)
+        return restarted and not (drained or self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt for the message with this offset and stream sequence number.
@@ -408,24 +415,47 @@ class NatsSubject:
         The offset is None if there is no such message.
         """
         await self._check_settings()
-        last = await self._message(subject=self._subject)
         saved = Receipt.unpack(self.receipt)
-        found, receipt = await self._follow_chain(last, saved)
-        if last is None or not (limits := await self._limits_of_chain(last, saved)):
+        if self._may_have_lost(saved):
+            await self._running.await_all()  # The server that kept running may answer last.
+        strict = self._may_have_lost(saved)
+        damaged = strict and await self._find_damage()
+        last = await self._message(subject=self._subject)
+        found, receipt = await self._follow_chain(last, saved, strict)
+        if last is None or not (
+            limits := await self._limits_of_chain(last, saved, strict, damaged)
+        ):
             return found, receipt
         offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
         end = self._confirmed or _NO_OFFSET
         self._repair_until = max(self._repair_until, end, found or end, self._offset(last))
         return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
 
-    async def _follow_chain(self, last: Any, saved: Receipt) -> tuple[Offset | None, int]:
+    async def _find_damage(self) -> bool:
+        """Make the server discover damaged files, and return whether it still conceals a loss.
+
+        A restarted server trusts its index, and finds that messages are lost only when they are
+        read. It then usually counts them as removed, so this method reads the stream's state again.
+        """
+        if (last := await self._message(subject=self._subject)) is None:
+            unreadable = set()
+        else:
+            unreadable = await find_unreadable(self._request, self._state.first_seq, last.seq)
+        await self._check_settings()
+        if not unreadable:
+            return False
+        first, deleted = await self._deleted()
+        return deleted is not None and any(seq >= first for seq in unreadable - deleted)
+
+    async def _follow_chain(
+        self, last: Any, saved: Receipt, strict: bool
+    ) -> tuple[Offset | None, int]:
         """Like `_find_last()`, but look for gaps only among the subject's newest messages."""
         end = self._confirmed or _NO_OFFSET
         if last is not None and self._offset(last) == end:
             return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
-        restarted = saved.server not in (0, self._server)
-        if intact and last is None and restarted and self._restart_hides_loss:
+        if intact and last is None and strict:
             intact = not self._must_resend()
         links, numbers, contiguous = await self._chain(last)
         if intact:
@@ -445,17 +475,16 @@ class NatsSubject:
                 "the missing items will be sent again and arrive out of order"
             )
         if contiguous == _NO_OFFSET:
-            return None, 0
+            return None, self._receipt_for(0, _NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
-            if last is None or not saved.seq:
-                # Readers or limits have removed all messages, so a later restart cannot lose an
-                # unread one. Omit the server's hash from the receipt, so that a restart is ignored.
-                return end, Receipt(saved.seq, saved.reordered, saved.created).pack()
-            return end, self._receipt_for(saved.seq, end)
+            receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
+            return end, receipt._replace(drained=0 if last else hash_offset(end)).pack()
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
-    async def _limits_of_chain(self, last: Any, saved: Receipt) -> list[tuple[Offset, int]]:
+    async def _limits_of_chain(
+        self, last: Any, saved: Receipt, strict: bool, damaged: bool
+    ) -> list[tuple[Offset, int]]:
         """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
 
         Return the offset and sequence number of the last message before each possible gap, or
@@ -471,7 +500,9 @@ class NatsSubject:
                 limits.append((self._offset(message), message.seq))
             else:
                 limits.append((_NO_OFFSET, 0))
-        restarted = saved.server != self._server or (self._clustered and not self._offset_read)
+        # In a cluster, the leader may have restarted although another replica has not.
+        restarted = not saved.has_survivor(self._running.ids)
+        restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
@@ -481,8 +512,13 @@ class NatsSubject:
         # `undone` means that resent messages had filled a gap and are now gone: the subject ends
         # before the receipt's sequence number, but still has the confirmed offset.
         undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
-        suspect = (restarted and saved.server) or (undone and not self._readers_remove)
-        if suspect and (gap := await self._find_gap(last, saved, undone)):
+        gap = (_NO_OFFSET, 0) if damaged else None
+        if not gap and (strict or not self._readers_remove):
+            doubt = strict or (restarted and saved.created and saved.drained != hash_offset(end))
+            removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+            if undone or (doubt and removed != saved.removed):
+                gap = await self._find_gap(last, strict or undone, undone)
+        if gap:
             # Ask the operator whether to resend only if the items after the gap would not be sent
             # anyway.
             pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
@@ -490,21 +526,17 @@ class NatsSubject:
                 limits.append(gap)
         return limits
 
-    async def _find_gap(self, last: Any, saved: Receipt, undone: bool) -> tuple[Offset, int] | None:
-        """Return the last message before the first one that a restart may have lost, if any.
+    async def _find_gap(self, last: Any, whole: bool, undone: bool) -> tuple[Offset, int] | None:
+        """Return the last message before the subject's first gap, if it has one.
 
-        Normally, gaps are searched for only if messages have disappeared since the receipt was
-        saved. `undone` forces a full search, because a gap that was filled may be open again.
+        With `whole`, missing oldest messages are a gap too. With `undone`, every message is read,
+        because a gap that was filled may be open again.
         """
-        state, strict = self._state, self._restart_hides_loss
-        vanished = (state.last_seq - state.messages - saved.removed) % REMOVED_MODULUS
-        if not (vanished or undone) or (self._readers_remove and not strict):
-            return None
-        oldest_count = undone or (strict and vanished != state.num_deleted)
-        holes = None if undone else await self._holes()
+        deleted = None if undone else (await self._deleted())[1]
+        holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:
             first = await self._next_link(1)
-            if oldest_count and (first is None or first.after != _NO_OFFSET):
+            if whole and (first is None or first.after != _NO_OFFSET):
                 return _NO_OFFSET, 0
             gap = first and await find_break(self._next_link, (first.offset, first.seq), holes)
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
@@ -518,17 +550,16 @@ class NatsSubject:
             return self._offset(last), last.seq
         return gap
 
-    async def _holes(self) -> list[int] | None:
-        """Return the start of each range of removed messages, or None if they cannot be listed."""
+    async def _deleted(self) -> tuple[int, set[int] | None]:
+        """Return the first sequence number, and the later removed ones if they can be listed."""
         if (self._state.num_deleted or 0) > _DELETED_MAX:
-            return None
+            return self._state.first_seq, None
         state = (await self._stream_info(deleted_details=True))[0].state
         # NATS 2.9 lists lost messages separately, and only until its next restart.
         listed = (*(state.deleted or ()), *((state.lost and state.lost.msgs) or ()))
         deleted = {seq for seq in listed if state.first_seq <= seq <= state.last_seq}
-        if len(deleted) < state.last_seq - state.first_seq + 1 - state.messages:
-            return None
-        return sorted(seq for seq in deleted if seq - 1 not in deleted)
+        complete = len(deleted) >= state.last_seq - state.first_seq + 1 - state.messages
+        return state.first_seq, deleted if complete else None
 
     async def _next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""
@@ -545,7 +576,7 @@ class NatsSubject:
         Raise SinkRefused if the operator must decide.
         """
         if self._acked is None:
-            event = "may have a new leader" if self._clustered else "was restarted or rolled back"
+            event = "was restarted or rolled back" + ", or has a new leader" * self._clustered
             raise SinkRefused(
                 f"the stream {self._stream} {event}, and messages on {self._subject} may have "
                 "disappeared since the last check, so they were either removed by a reader or "
@@ -756,25 +787,6 @@ class NatsSubject:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._answered.set()
-
-
-def _discarding_limit(config: api.StreamConfig) -> str | None:
-    """Return the limit at which the stream drops its oldest messages, if it has one."""
-    names = [] if config.discard == api.DiscardPolicy.NEW else ["max_msgs", "max_bytes"]
-    names.append("max_age")
-    if not config.discard_new_per_subject:
-        names.append("max_msgs_per_subject")
-    for name in names:
-        if (getattr(config, name) or -1) > 0:
-            return f"{name}={getattr(config, name)}"
-    return None
-
-
-def _matches(pattern: str, subject: str) -> bool:
-    """Return whether a subject matches a filter with the wildcards * and >."""
-    wildcards = {"*": "[^.]+", ">": ".+"}
-    tokens = (wildcards.get(token) or re.escape(token) for token in pattern.split("."))
-    return re.fullmatch(r"\.".join(tokens), subject) is not None
 
 
 def _size(record: Record) -> int:

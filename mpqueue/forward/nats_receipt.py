@@ -1,29 +1,30 @@
 """The receipt, which the NATS sink saves in order to detect later that the stream lost messages.
 
-A missing message may have been lost, or it may have been removed normally by a reader or a
-retention limit. The fields of the receipt help to tell these cases apart.
+A missing message may have been lost, or removed normally by a reader or a retention limit. The
+server does not record which. The sink applies one rule: a missing message counts as removed only if
+a server that stores the stream has been running ever since the last check.
+
+`servers` identifies the servers that were running at that check. A server's id changes whenever it
+starts, so a failover leaves some of the ids valid, but a power cut or a restored disk leaves none.
+In that case, one of the following must show that nothing was lost. Otherwise the operator must
+choose whether to resend.
+
+- `drained` shows that all confirmed messages had already been removed at the last check.
+- `removed` shows that no message has disappeared from the stream since then.
+- The subject has an unbroken chain from the queue's first message (see `nats_chain`).
+
+After a power cut on the queue's machine, the receipt can be older than the confirmed message. That
+only moves the last check back in time. `drained` names an offset, so it does not cover later ones.
 
 `seq` and `created` reveal that the stream was rolled back or recreated. In that case the stream has
 not reached the sequence number `seq`, has a different message there, or has a different creation
 time.
 
-`server` is needed because a rollback leaves no trace if other publishers then refill the stream and
-readers drain it. The server's id changes at every restart. If the id has changed and the confirmed
-message is gone from an unreplicated stream, the operator must choose whether to resend. The field
-is cleared if the message is removed while the id is unchanged, because that removal was normal.
-
-`removed` is needed because the server stores messages in several files, so a power cut can lose
-earlier messages and keep later ones. If the number of removed messages has changed and the server
-may have restarted, the sink looks for a gap at every removed message (see `nats_chain`). Missing
-messages that were never confirmed are resent. If confirmed messages are missing, the operator must
-choose whether to resend.
-
 `repairing` is set while the messages after a gap are being resent. The subject's newest messages
 then do not show how far the repair has come, so the sink offset is taken from the receipt.
 
-A client cannot see the restarts in a cluster, so the sink assumes one before every connection. If
-the oldest messages are missing there, it assumes that readers removed them, because a failover must
-not stop the forwarder.
+In a cluster, the sink also looks for gaps between the remaining messages on every connection,
+because the new leader may be a replica that has lost some.
 
 The receipt cannot always reveal that a snapshot was restored into a running server. The server's id
 stays the same, and NATS 2.9 also keeps the creation time. If readers remove the messages of a
@@ -32,15 +33,18 @@ stream, the sink therefore accepts that stream only if it receives nothing but t
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from mpqueue import _native
+from mpqueue._model.offset import Offset
 
 REMOVED_MODULUS = (1 << 23) - 15
 """A prime, because the number of messages in a lost file is often a power of two."""
 
-_CREATED_BITS, _SERVER_BITS = 32, 24
-_WIDTHS = (47, 1, _CREATED_BITS, _SERVER_BITS, 1, REMOVED_MODULUS.bit_length())
+_CREATED_BITS, _SERVER_BITS, _DRAINED_BITS = 32, 24, 16
+_SERVERS = 3
+_WIDTHS = (47, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _DRAINED_BITS)
 
 
 class Receipt(NamedTuple):
@@ -52,12 +56,21 @@ class Receipt(NamedTuple):
     """Whether the message at `seq` filled a gap, and so is not the confirmed message itself."""
     created: int
     """A hash of the stream's creation time."""
-    server: int = 0
-    """A hash of the server's id, or of the stream's leader in a cluster."""
+    servers: int = 0
+    """The hashes of the ids of up to three running servers that store the stream."""
     repairing: int = False
     """Whether the subject has later messages that follow a gap."""
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
+    drained: int = 0
+    """A hash of the confirmed offset if the subject had no messages left, or else 0."""
+
+    def has_survivor(self, ids: Iterable[str]) -> bool:
+        """Return whether a server with one of these ids was running when the receipt was made."""
+        saved = {
+            self.servers >> n * _SERVER_BITS & (1 << _SERVER_BITS) - 1 for n in range(_SERVERS)
+        }
+        return any(_hash(each, _SERVER_BITS) in saved for each in ids)
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
@@ -75,9 +88,19 @@ class Receipt(NamedTuple):
 
 def hash_created(text: str) -> int:
     """Return a nonzero value for `Receipt.created`."""
-    return _native.xxh64(text.encode()) >> 64 - _CREATED_BITS or 1
+    return _hash(text, _CREATED_BITS)
 
 
-def hash_server(text: str) -> int:
-    """Return a nonzero value for `Receipt.server`."""
-    return _native.xxh64(text.encode()) >> 64 - _SERVER_BITS or 1
+def hash_servers(ids: Iterable[str]) -> int:
+    """Return a value for `Receipt.servers`."""
+    chosen = sorted(ids)[:_SERVERS]
+    return sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
+
+
+def hash_offset(offset: Offset) -> int:
+    """Return a nonzero value for `Receipt.drained`. Nearby offsets have different values."""
+    return sum(offset) % ((1 << _DRAINED_BITS) - 15) + 1
+
+
+def _hash(text: str, bits: int) -> int:
+    return _native.xxh64(text.encode()) >> 64 - bits or 1

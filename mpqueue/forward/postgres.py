@@ -13,19 +13,14 @@ plain table (logged, unpartitioned and without triggers) inserts every row or fa
 table, the transaction locks it and checks that it is still plain. For any other table, the last
 statement fails unless the table is logged and has every row of the batch, which is slower.
 
-A database crash empties an unlogged mpq_message but keeps the offsets, which looks as if readers
-had deleted the rows. A forwarder that finds the table unlogged therefore marks the offsets of all
-queues as doubtful, by making their `next_seq` negative. Such an offset is trusted again only if the
-table is logged and still has a row from that queue.
-
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
 
-If someone else replaces mpq_message, the offsets are wrong in the same way, but are not reset. To
-detect this, the forwarder saves a value that identifies the table, called the receipt. If the table
-has changed and the new one lacks this queue's last row, the operator decides whether to resend. No
-decision is needed if readers had already deleted all of the queue's rows from the old table,
-because no unread row was lost then. The receipt records that too.
+A missing row counts as processed only if the table's storage is unchanged since the last check. The
+receipt therefore identifies the table and its files. TRUNCATE replaces the files, and so does
+making the table unlogged, after which a crash would empty it. If the storage has changed and lacks
+this queue's last row, the operator decides whether to resend. No decision is needed if readers had
+already deleted all of the queue's rows at the last check. The receipt records that too.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -94,7 +89,7 @@ _CLAIM = (
     "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
 _UNLOGGED = (
-    "SELECT oid::regclass, oid <> 'mpq_source'::regclass FROM pg_class WHERE relpersistence <> 'p' "
+    "SELECT oid::regclass FROM pg_class WHERE relpersistence <> 'p' "
     "AND oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
     "|| ARRAY['mpq_message'::regclass::oid, 'mpq_source'::regclass::oid])"
 )
@@ -108,19 +103,29 @@ _VERIFY = (
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
+# The files of mpq_message and its partitions. A table's first file is named after its OID. Such
+# files are omitted, so that adding a partition does not change the value.
+_FILES = (
+    "(SELECT string_agg(pg_relation_filenode(r)::text, ' ' ORDER BY r) FROM unnest("
+    "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
+    "|| 'mpq_message'::regclass::oid) AS r WHERE pg_relation_filenode(r) <> r)"
+)
 _IDENTITY = (
-    "concat_ws(' ', 'mpq_message'::regclass::oid, "
+    f"concat_ws(' ', 'mpq_message'::regclass::oid, {_FILES}, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
     # Identify the transaction that created the table. It wrote the pg_depend row that links the
     # table to its row type, and that row is never updated.
     "(SELECT min(xmin::text) FROM pg_depend WHERE refclassid = 'pg_class'::regclass "
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
-# Identifies the table and the running server. Every write checks that this value is unchanged,
-# because a connection pooler can switch to another server between transactions.
+# Identifies the table, its files and the running server. Every write checks that this value is
+# unchanged, because a new last row would hide that the table was emptied, and because a connection
+# pooler can switch to another server between transactions.
 _LOCATION = (
-    "concat_ws(' ', 'mpq_message'::regclass::oid, extract(epoch FROM pg_postmaster_start_time()))"
+    "concat_ws(' ', 'mpq_message'::regclass::oid, %s, "
+    "extract(epoch FROM pg_postmaster_start_time()))"
 )
+_PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Cheaper than _FILES, but omits partitions.
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -149,6 +154,11 @@ _REFUSALS = (
     "FATAL: database",
 )
 """Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
+_NO_GREETING = (
+    "connection timeout expired",
+    "received invalid response",
+    "expected authentication",
+)
 _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a writable connection")
 
 
@@ -245,52 +255,28 @@ class PostgresTables:
                 ) from None
 
     def _check_logged(self) -> None:
-        """Raise SinkRefused if a table is unlogged and `allow_weak` is not set.
-
-        If the unlogged table holds records, first mark all sink offsets as doubtful by negating
-        them, because a database crash would remove the records but keep the offsets.
-        """
-        if self._options.allow_weak or not (found := self._session.execute(_UNLOGGED).fetchall()):
-            return
-        if any(has_records for _, has_records in found):
-            self._session.execute("UPDATE mpq_source SET next_seq = -next_seq WHERE next_seq > 0")
-        raise SinkRefused(
-            f"the table {found[0][0]} is unlogged, so a crash would empty it; run ALTER TABLE "
-            f"{found[0][0]} SET LOGGED, or pass --allow-weak"
-        )
-
-    def _restore_offset(self) -> None:
-        """Make this queue's offset positive again, after `_check_logged` marked it as doubtful.
-
-        Raise SinkRefused if the table has no row from this queue, because a crash may have emptied
-        it while it was unlogged. `allow_weak` skips this check.
-        """
-        execute, key = self._session.execute, [self._queue]
-        # A remaining row shows that no crash has emptied the table. ONLY ignores the rows of
-        # partitions, because a crash can empty one partition and leave another intact.
-        survivor = "SELECT 1 FROM ONLY mpq_message WHERE queue = %s LIMIT 1"
-        if not self._options.allow_weak and not execute(survivor, key).rowcount:
+        """Raise SinkRefused if a table is unlogged and `allow_weak` is not set."""
+        if not self._options.allow_weak and (found := self._session.execute(_UNLOGGED).fetchone()):
             raise SinkRefused(
-                "mpq_message was unlogged, so a crash may have removed this queue's rows; to "
-                "resend the acked items or count them as lost, run DELETE FROM mpq_source WHERE "
-                f"queue = '{self._queue}'. If the server did not crash, pass --allow-weak once"
+                f"the table {found[0]} is unlogged, so a crash would empty it; run ALTER TABLE "
+                f"{found[0]} SET LOGGED, or pass --allow-weak"
             )
-        execute("UPDATE mpq_source SET next_seq = abs(next_seq) WHERE queue = %s", key)
 
     def _table_was_replaced(self, last: Offset) -> bool:
-        """Update the receipt, and return whether a new mpq_message may lack unread rows.
+        """Update the receipt, and return whether new storage of mpq_message may lack unread rows.
 
         `last` is the sink offset. It must have been read before this call.
         """
         execute, previous = self._session.execute, self.receipt
-        where = f"{_IDENTITY}, {_LOCATION}"
+        where = f"{_IDENTITY}, {self._location_query()}"
         rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
         try:
             *found, has_rows, has_last = execute(
                 # ORDER BY makes the server use the index instead of scanning other queues' rows.
                 f"SELECT {where}, "
                 f"(SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
-                f"EXISTS ({rows} AND epoch = %s AND seq = %s)",
+                # ONLY ignores partitions, because a row in one says nothing about the others.
+                "EXISTS (SELECT FROM ONLY mpq_message WHERE (queue, epoch, seq) = (%s, %s, %s))",
                 [self._queue, self._queue, *last],
             ).fetchone()
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
@@ -302,12 +288,15 @@ class PostgresTables:
         drained_at, known_table = divmod(max(previous, ~previous), 1 << _IDENTITY_BITS)
         return bool(previous) and not (known_table == table or drained_at == last[1] or has_last)
 
+    def _location_query(self) -> str:
+        return _LOCATION % (_PLAIN_FILE if self._plain else _FILES)
+
     def _must_resend(self) -> bool:
         if self._acked is None:
             raise SinkRefused(
-                "mpq_message may have been replaced and lacks this queue's last row, so unread "
-                "rows may have been lost. Pass --acked resend to send the acked items again, or "
-                "--acked skip if all rows had been processed"
+                "mpq_message may have been replaced, truncated or rewritten, and this queue's last "
+                "row does not show that it is intact, so unread rows may have been lost. Pass "
+                "--acked resend to send the acked items again, or --acked skip if no row was lost"
             )
         return self._acked == "resend"
 
@@ -332,13 +321,11 @@ class PostgresTables:
             self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
-            if next_seq < 0:
-                self._restore_offset()
-            last = epoch, abs(next_seq) - 1
+            last = epoch, next_seq - 1
             if self._table_was_replaced(last) and epoch and self._must_resend():
                 self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
                 epoch = next_seq = 0
-        self._offset = epoch, abs(next_seq)
+        self._offset = epoch, next_seq
         return last if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -414,7 +401,7 @@ class PostgresTables:
         The statement `verify` runs last, and rolls everything back if it fails.
         """
         key, name = self._queue.hex.encode(), self._quoted
-        condition = b"%b = '%b'" % (_LOCATION.encode(), self._location)
+        condition = b"%b = '%b'" % (self._location_query().encode(), self._location)
         if self._plain:
             condition += b" AND " + _PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)
@@ -490,6 +477,8 @@ class PostgresTables:
                     "no host in the URL accepts writes; promote a standby, or add the primary to "
                     f"the URL's list of hosts ({text})"
                 )
+            elif any(words in text for words in _NO_GREETING):
+                text += "; check that the server is running and that the URL has a PostgreSQL port"
             raise SinkUnavailable(text) from error
 
 

@@ -132,7 +132,7 @@ class Reconciler:
         if file.incomplete:
             change, confirmed = history.reconstruct(queue, self.ledger, file.state)
             file.apply(change)
-            self._advance(confirmed)
+            self._advance(confirmed)  # The receipt may now be older than the confirmed record.
         # Reset the obsolete field `since`, which only earlier versions of mpqueue set. The state
         # file's header has a fixed size, and leaves only one digit for this field.
         file.state = file.state._replace(since=0)
@@ -327,6 +327,10 @@ class Reconciler:
         receipt = getattr(self._sink, "receipt", 0)
         if receipt and receipt != file.state.receipt:
             file.save(file.state._replace(receipt=receipt))
+
+    def sync(self) -> None:
+        """Make the saved confirmations durable."""
+        self._file.sync()
 
     def _open(self, uuid: str, state: State) -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset."""

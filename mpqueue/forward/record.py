@@ -52,7 +52,8 @@ class Source(NamedTuple):
     receipt: int = 0
     """The last `receipt` that the sink reported, or 0 if there is none. If the confirmed record was
     lost, or no record is confirmed, the value is the bitwise complement of that receipt, which is
-    negative. `~source.receipt` then gives the receipt that the sink reported."""
+    negative. `~source.receipt` then gives the receipt that the sink reported. After a power cut,
+    the receipt can be one that the sink reported before it stored the record `confirmed`."""
     renamed: bool = False
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""

@@ -227,4 +227,9 @@ def sink_error(error: BaseException) -> SinkError:
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)
+    if text.startswith(("Connection closed by server", "Timeout connecting", "Timeout reading")):
+        return SinkUnavailable(
+            f"{text.rstrip('.')}; check that the server is running, that the URL has a Redis port, "
+            "and that the scheme is rediss for a TLS port and redis for any other"
+        )
     return SinkUnavailable(text)

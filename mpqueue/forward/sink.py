@@ -76,9 +76,9 @@ class Sink(Protocol):
     The forwarder sets `prefetch` to a function that reserves the next batch. `write()` may call
     that function before it waits for the server.
 
-    The sink sets `receipt` to the integer position that the server assigned to the last record
-    reported by `last_offset()` or `write()`. The forwarder saves the value and passes it back in
-    `Source.receipt`.
+    `receipt` is a non-negative integer of up to 192 bits whose meaning the sink defines. The sink
+    sets it in `last_offset()` and `write()` to what it will need in order to detect a loss later.
+    The forwarder saves the value and passes it back in `Source.receipt`.
 
     `unverified` is a sequence of phrases that describe what `open()` could not check, such as
     "when the server syncs to disk". `mpqueue forward --check` reports each of them as unknown.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 from pathlib import Path
@@ -49,7 +50,7 @@ class State(NamedTuple):
         offered_epoch: The epoch of the last item that may have been sent.
         offered_seq: The sequence number of that item.
         offered_time: No item that was put after this time has been sent.
-        receipt: The sink's own position of the last confirmed record. See `Source.receipt`.
+        receipt: A value that the sink uses to detect a loss. See `Source.receipt`.
         rejected: The last item that the sink rejected and that could not be dead-lettered, or 0.
             The acks of all earlier items that the sink accepted are durable.
         unreported: The part of `lost` that no forwarder has reported on exit yet.
@@ -83,13 +84,15 @@ class State(NamedTuple):
         """Return the encoded header.
 
         The header must fit in one disk sector. To save space, `since` is omitted if it is 0, and a
-        long receipt is written in hexadecimal.
+        long receipt is written in base64.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
         if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
-            fields["receipt"] = f"{self.receipt:x}"
+            value = max(self.receipt, ~self.receipt)
+            digits = base64.b64encode(value.to_bytes((value.bit_length() + 7) // 8, "big"))
+            fields["receipt"] = ("~" if self.receipt < 0 else "=") + digits.decode()
         return sector_record.pack(fields)
 
     @property
@@ -104,6 +107,9 @@ class State(NamedTuple):
 
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
+    if isinstance(receipt, str) and receipt.startswith(("=", "~")):
+        value = int.from_bytes(base64.b64decode(receipt[1:]), "big")
+        receipt = ~value if receipt[0] == "~" else value
     return State(receipt=int(receipt, 16) if isinstance(receipt, str) else receipt, **fields)
 
 

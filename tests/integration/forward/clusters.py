@@ -37,6 +37,8 @@ class Cluster:
     kind = ""
     """The kind of broker, as a key of `brokers.BROKERS`."""
     url = ""
+    flags: tuple[str, ...] = ()
+    """The options without which `mpqueue forward` refuses this deployment."""
     synchronous = False
     """Whether a confirmed write always survives a failover."""
 
@@ -308,6 +310,12 @@ class RedisCluster(_RedisDeployment):
         return self._primary(self.nodes)
 
 
+def nats_can_sync() -> bool:
+    """Return whether the installed nats-server can flush each write."""
+    version = subprocess.check_output(["nats-server", "--version"], text=True)
+    return tuple(map(int, version.rpartition("v")[2].split(".")[:2])) >= (2, 10)
+
+
 class NatsNode(Nats):
     """A member of a NATS cluster."""
 
@@ -322,8 +330,7 @@ class NatsNode(Nats):
             f"server_name: {self.name}\nauthorization {{user: me, password: '{PASSWORD}'}}\n"
             f"cluster {{name: main, listen: 127.0.0.1:{route}, routes: [{peers}]{self.options}}}\n"
         )
-        version = subprocess.check_output(["nats-server", "--version"], text=True)
-        if tuple(map(int, version.rpartition("v")[2].split(".")[:2])) >= (2, 10):
+        if nats_can_sync():
             self.settings += "jetstream {sync_interval: always}\n"
         self.url = f"nats://127.0.0.1:{port}"
         super().__init__(port)
@@ -342,6 +349,7 @@ class NatsCluster(Cluster):
     synchronous = True
 
     def _start(self) -> None:
+        self.flags = () if nats_can_sync() else ("--allow-weak",)
         routes = [self._port() for _ in range(3)]
         self.nodes = [self._own(NatsNode(self._port(), route, routes)) for route in routes]
         self.url = f"nats://me:{PASSWORD}@{hosts(self.nodes)}"

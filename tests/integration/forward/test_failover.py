@@ -50,14 +50,16 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 class Pipeline:
     """A queue, its forwarder, and a producer that keeps the queue full while `load` is set."""
 
-    def __init__(self, q: mpqueue.Queue, url: str, forward: Forward) -> None:
+    def __init__(self, q: mpqueue.Queue, cluster: Cluster, forward: Forward) -> None:
         self.q = q
         self.accepted: list[bytes] = []
         self.load = threading.Event()
         self.log = ""
         self.codes: list[int] = []
         arguments = ["--create", "--name", "spool", "--timeout", "2s", "--retry-timeout", "10m"]
-        self._start = lambda: forward(url, *arguments, path=q.path, script=SHORT_BACKOFF)
+        self._start = lambda: forward(
+            cluster.url, *cluster.flags, *arguments, path=q.path, script=SHORT_BACKOFF
+        )
         self._producer = threading.Thread(target=self._produce, daemon=True)
         self._producer.start()
         self.start_forwarder()
@@ -138,7 +140,7 @@ def test_items_are_delivered_once_or_counted_as_lost_when_the_leader_is_killed(
     cluster: Cluster, retaining: mpqueue.Queue, plain: mpqueue.Queue, forward: Forward, seed: int
 ) -> None:
     rng = random.Random(seed)
-    safe, lossy = both = [Pipeline(q, cluster.url, forward) for q in (retaining, plain)]
+    safe, lossy = both = [Pipeline(q, cluster, forward) for q in (retaining, plain)]
     try:
         for turn in range(KILLS):
             leader = cluster.leader()

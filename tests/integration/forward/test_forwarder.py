@@ -651,3 +651,21 @@ def test_retained_items_survive_until_the_next_run(open_queue: OpenQueue, reboot
     q.set_options(retain=0)
     q.checkpoint()
     assert not Path(q.path, "segment-000000000003").exists()
+
+
+def test_an_idle_forwarder_syncs_its_last_confirmation(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def sync(file: StateFile) -> None:
+        original(file)
+        synced.append(file.state.seq)
+
+    def check() -> None:
+        assert synced[-1] == 1
+        q.seal()
+
+    q, original, synced = open_queue(), StateFile.sync, list[int]()
+    monkeypatch.setattr(StateFile, "sync", sync)
+    q.put(b"1")
+    steps = iter([list, list, check])  # The heartbeats precede the batch and two idle waits.
+    forward.Forwarder(q, MemorySink()).run(heartbeat=lambda: next(steps)(), interval=0.01)

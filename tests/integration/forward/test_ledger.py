@@ -16,7 +16,7 @@ from mpqueue._core.forward_state import StateFile
 from mpqueue._model.ledger import Change, Kind, Ledger, Span, offset_of, position_of, spans_of
 from mpqueue._util import sector_record
 from mpqueue.cli import main
-from mpqueue.reader.forward_file import State
+from mpqueue.reader.forward_file import State, _decode
 
 UNIVERSE = [
     position_of((epoch, seq))
@@ -131,5 +131,7 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     counts = dict.fromkeys(State._fields, 10**13 - 1)
     epochs = dict.fromkeys(("epoch", "offered_epoch", "origin", "running"), 10**16 - 1)
     rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
-    rest |= {"since": 0, "receipt": -(2**128)}  # The forwarder resets `since` before it saves.
-    State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923}).pack()
+    rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
+    state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
+    for each in (state, state._replace(receipt=~state.receipt)):
+        assert sector_record.unpack(each.pack(), _decode) == each

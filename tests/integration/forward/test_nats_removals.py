@@ -6,6 +6,7 @@ The tests share one server. Each creates a stream and consumes, trims, rolls bac
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ import mpqueue
 from brokers import Nats, Proxy
 from conftest import OpenQueue, roll_back
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue._core.forward_state import StateFile
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkError, SinkUnavailable, Source, open_sink
 from mpqueue.forward.reconcile import Reconciler
@@ -550,12 +552,15 @@ def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
-        response["cluster"] = {"name": "main", "leader": "another"}
-        response["config"]["num_replicas"] = 3
+        if operation == "STREAM.INFO":
+            leader = sink._client._server_info["server_name"]
+            response["cluster"] = {"name": "main", "leader": leader}
+            response["config"]["num_replicas"] = 3
         return response
 
     original = NatsSubject._request
     monkeypatch.setattr(NatsSubject, "_request", request)
+    monkeypatch.setattr("mpqueue.forward.nats_servers.Servers.version", (2, 10))
 
 
 def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:
@@ -613,3 +618,116 @@ def test_check_states_the_assumption_about_replicas(
 ) -> None:
     assert main(["forward", str(open_queue().path), nats.url, "--check", "--create"]) == 0
     assert "whether every replica has sync_interval: always" in "".join(capfd.readouterr())
+
+
+def test_the_oldest_messages_of_a_subject_can_be_lost_from_the_middle_of_a_shared_stream(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create_stream(nats, 1)
+    open_queue().put_many(FIVE)
+    forward_once(nats.url)
+    restart_without(nats, 2, 3)
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert " 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert stored_bodies(nats) >= set(FIVE)
+
+
+@pytest.mark.parametrize("case", ["drained", "first batch", "only the queue"])
+def test_a_receipt_from_before_a_power_cut_does_not_hide_the_loss_of_a_later_batch(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, spool: Path, case: str
+) -> None:
+    def sync(file: StateFile) -> None:
+        original(file)
+        if len(q):
+            durable.update({name: (spool / name).read_bytes() for name in ("forward", "progress")})
+
+    def purge() -> None:
+        nats.call(lambda js: js.purge_stream("mpq"))
+
+    q, original, durable = open_queue(), StateFile.sync, dict[str, bytes]()
+    create_stream(nats)
+    if case != "first batch":
+        q.put(b"0")
+        forward_once(nats.url)
+        purge()
+    q.put_many(FIVE)
+    with (
+        mock.patch.object(StateFile, "sync", sync),
+        mock.patch("mpqueue._core.forward_state.SYNC_S", math.inf),
+    ):
+        forward_once(nats.url)
+    q.close()
+    for name, contents in durable.items():
+        (spool / name).write_bytes(contents)
+    (spool / "control").unlink()  # The queue recovers as it does after a reboot.
+    open_queue()
+    if case == "first batch":
+        restart_without(nats, 1, 2)
+    else:
+        purge()
+    if case == "drained":
+        restart_without(nats)
+    if case == "only the queue":
+        assert "0 resent, 0 lost" in forward_once(nats.url)
+    else:
+        assert "--acked resend" in forward_once(nats.url, code=7)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("size", [1 << 18, 16], ids=["headers", "one body"])
+def test_damage_that_the_server_finds_only_on_reading_is_detected(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, size: int
+) -> None:
+    items = [b"%03d" % number + b"x" * 100_000 for number in range(170)]
+    open_queue(retain=3600).put_many(items, atomic=False)
+    forward_once(nats.url, "--create")
+    nats.process.terminate()  # The server saves its index.
+    nats.process.wait()
+    with sorted(nats.directory.glob("data/**/msgs/*.blk"))[1].open("r+b") as file:
+        file.seek(2 << 20)
+        file.write(bytes(size))
+    nats.start()
+    assert "--acked resend" in forward_once(nats.url, code=7)
+    assert " 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert len(stored_bodies(nats)) == len(items)
+
+
+@pytest.mark.usefixtures("clustered")
+@pytest.mark.parametrize("restarted", ["ab", "abc"])
+def test_a_purge_in_a_cluster_requires_a_choice_only_if_every_replica_has_restarted(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restarted: str
+) -> None:
+    """Such a purge cannot be told from a restore after which others refilled the stream."""
+    from mpqueue.forward.nats_servers import Servers
+
+    open_queue().put_many(FIVE)
+    with mock.patch.object(Servers, "ids", set("abc")):
+        forward_once(nats.url, "--create")
+    nats.call(lambda js: js.purge_stream("mpq"))
+    with mock.patch.object(Servers, "ids", {n.upper() if n in restarted else n for n in "abc"}):
+        text = forward_once(nats.url, code=7 if restarted == "abc" else 0)
+    assert ("--acked resend" if restarted == "abc" else "0 resent, 0 lost") in text
+
+
+@pytest.mark.usefixtures("clustered")
+def test_a_cluster_that_cannot_sync_every_write_is_refused(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 9)):
+        assert "upgrade to 2.10" in forward_once(nats.url, "--create", code=7)
+        assert "1 sent" in forward_once(nats.url, "--allow-weak")
+
+
+@pytest.mark.usefixtures("clustered")
+def test_a_user_who_cannot_identify_the_replicas_is_refused(
+    open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = "user: me, password: x, permissions: {publish: ['mpq.>', '$JS.API.>']}"
+    monkeypatch.setattr(Nats, "settings", f"authorization {{users: [{{{user}}}]}}")
+    monkeypatch.setattr(Nats, "credentials", "me:x")
+    open_queue().put(b"1")
+    for server in run_server("nats"):
+        url = server.url.replace("//", "//me:x@")
+        assert "$SYS.REQ.ACCOUNT.PING.STATZ" in forward_once(url, "--create", code=7)
+        assert "1 sent" in forward_once(url, "--allow-weak")

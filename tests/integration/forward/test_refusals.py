@@ -61,6 +61,7 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
         ("redis://:[secret]#@h", "%23"),
         ("nats://me:secret?1@h", "%3F"),
         ("nats://secret/1@h", "%2F"),
+        ("nats://h/secret", "has no path"),
         ("postgresql://me:secret%00@h/db", "forbidden"),
         ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
         ("postgresql://h/db?keepalives=zz", "keepalives"),
@@ -544,14 +545,11 @@ def test_rows_that_vanish_from_an_unlogged_table_are_not_assumed_to_be_consumed(
         client.execute("TRUNCATE mpq_message")  # Crash recovery has the same effect.
     client.execute("ALTER TABLE mpq_message SET LOGGED")
     if rows != "kept":
-        text = forward_once(url, code=7)
-        assert "a crash may have removed" in text
-        if rows == "lost":
-            client.execute(text.partition(" run ")[2].partition(". If")[0])
-        else:
-            forward_once(url, "--allow-weak")
+        assert "may have been replaced" in forward_once(url, code=7)
     q.put(b"2")
-    assert f"1 sent, 0 skipped, {int(rows == 'lost')} resent, 0 lost" in forward_once(url)
+    choice = [] if rows == "kept" else ["--acked", "resend" if rows == "lost" else "skip"]
+    text = forward_once(url, *choice)
+    assert f"1 sent, 0 skipped, {int(rows == 'lost')} resent, 0 lost" in text
 
 
 def test_check_refuses_a_user_who_cannot_copy_or_count_rows(
@@ -736,9 +734,35 @@ def test_routine_changes_do_not_make_a_table_look_replaced(
     q, url, client = schema
     q.put(b"1")
     forward_once(url)
-    client.execute("TRUNCATE mpq_message; ALTER TABLE mpq_message ADD note text")
     client.execute("VACUUM (FULL, FREEZE) mpq_message, pg_depend")
     assert "0 resent, 0 lost" in forward_once(url)
+    client.execute("DELETE FROM mpq_message; ALTER TABLE mpq_message ADD note text")
+    client.execute("VACUUM (FREEZE) mpq_message")
+    assert "0 resent, 0 lost" in forward_once(url)
+
+
+@pytest.mark.parametrize("connected", [False, True], ids=["stopped", "connected"])
+@pytest.mark.parametrize("partitioned", [False, True], ids=["plain", "partitioned"])
+def test_a_table_that_was_emptied_in_place_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce, partitioned: bool, connected: bool
+) -> None:
+    def between() -> None:
+        if running.sent == 1:
+            client.execute(f"TRUNCATE {'part' if partitioned else 'mpq_message'}")
+
+    q, url, client = schema
+    if partitioned:
+        client.execute(
+            "ALTER TABLE mpq_message RENAME TO part; "
+            "CREATE TABLE mpq_message (LIKE part INCLUDING ALL) PARTITION BY LIST (queue); "
+            "ALTER TABLE mpq_message ATTACH PARTITION part DEFAULT"
+        )
+    q.put_many([b"1", b"2"][: 1 + connected])
+    running = Forwarder(q, open_sink(url), batch=1, on_warning=lambda text: None)
+    with pytest.raises(SinkRefused, match="truncated"):
+        running.run(once=True, heartbeat=between)
+        Forwarder(q, open_sink(url)).run(once=True)
+    assert "1 resent, 0 lost" in forward_once(url, "--acked", "resend")
 
 
 def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(

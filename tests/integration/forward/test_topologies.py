@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -265,7 +266,7 @@ def test_nats_cluster_gets_three_replicas_and_any_live_server_is_used(
     monkeypatch.setattr("clusters.NatsNode.options", ", no_advertise: true")
     for cluster in run_server("nats", NatsCluster):
         first, second, _ = cluster.nodes
-        forward_once(cluster.url, "--create", *RETRY)
+        forward_once(cluster.url, "--create", *RETRY, *cluster.flags)
         assert cluster.ask(first, lambda js: js.stream_info("mpq")).config.num_replicas == 3
         cluster.ask(first, lambda js: js.delete_stream("mpq"))
         cluster.ask(first, lambda js: js.add_stream(name="single", subjects=["mpq.>"]))
@@ -283,6 +284,11 @@ def test_a_gap_under_a_new_nats_leader_requires_a_choice(
     async def step_down(js: Any) -> Any:
         return await js._api_request("$JS.API.STREAM.LEADER.STEPDOWN.mpq")
 
+    def knows_every_replica(sink: Any) -> bool:
+        sink.open(Source(q.uuid, "spool", "host", None))
+        sink._run(sink._running.await_all())
+        return len(sink._running.ids) == 3
+
     async def has_gap(js: Any) -> Any:
         with contextlib.suppress(Exception):  # An earlier attempt may have deleted the message.
             await js.delete_msg("mpq", 2)
@@ -290,11 +296,49 @@ def test_a_gap_under_a_new_nats_leader_requires_a_choice(
 
     for cluster in run_server("nats", NatsCluster):
         q.put_many([b"2", b"3"])
-        forward_once(cluster.url, "--create", *RETRY)
+        forward_once(cluster.url, "--create", *RETRY, *cluster.flags)
         old = cluster.leader()
+        if cluster.flags:
+            assert "NATS 2.9" in forward_once(cluster.url, *RETRY, code=7)
+        with contextlib.closing(open_sink(cluster.url, allow_weak=True)) as sink:
+            assert poll(partial(knows_every_replica, sink), SinkUnavailable)
         cluster.ask(old, has_gap)
         while cluster.leader() is old:
             cluster.ask(old, step_down)
-        assert "--acked resend" in forward_once(cluster.url, *RETRY, code=7)
-        assert " 0 lost" in forward_once(cluster.url, "--acked", "resend", *RETRY)
+        assert "--acked resend" in forward_once(cluster.url, *RETRY, *cluster.flags, code=7)
+        assert " 0 lost" in forward_once(cluster.url, "--acked", "resend", *RETRY, *cluster.flags)
         assert cluster.ask(old, lambda js: js.get_msg("mpq", 4)).data == b"2"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "reply", "remedy"),
+    [
+        ("redis", b"", "a Redis port"),
+        ("rediss", None, "redis for any other"),
+        ("postgresql", b"I", "a PostgreSQL port"),
+        pytest.param("postgresql", None, "a PostgreSQL port", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_port_with_another_protocol_is_reported(
+    q: mpqueue.Queue, forward_once: ForwardOnce, scheme: str, reply: bytes | None, remedy: str
+) -> None:
+    """The server sends `reply` and then ends its output. With None, it never answers."""
+
+    def answer() -> None:
+        with contextlib.suppress(OSError):
+            while reply is not None:
+                with listener.accept()[0] as peer:
+                    peer.sendall(reply)
+                    peer.shutdown(socket.SHUT_WR)
+                    while peer.recv(4096):
+                        pass
+
+    pytest.importorskip("psycopg" if scheme == "postgresql" else "redis")
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        pool.submit(answer)
+        url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
+        try:
+            text = forward_once(url, "--timeout", "100ms" if reply is None else "60s", code=74)
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+    assert remedy in text

@@ -1,0 +1,141 @@
+"""Find out whether the servers of a NATS stream have restarted, and what they can still read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import math
+import re
+import time
+from collections.abc import Awaitable, Callable
+from datetime import datetime, timedelta
+from typing import Any
+
+from nats.js import errors as js_errors
+
+from mpqueue.forward.nats_errors import FORBIDDEN
+from mpqueue.forward.sink import SinkRefused, SinkUnavailable
+
+_PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
+_PING_INTERVAL_S = 1.0
+_UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
+_READS_MAX = 1 << 14
+
+
+class Servers:
+    """The running servers that store a stream, as seen through one connection."""
+
+    def __init__(self, client: Any, timeout_s: float) -> None:
+        self._client = client
+        self._patience_s = timeout_s / 2
+        self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
+        self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
+        self._changed = asyncio.Event()
+        self._inbox = ""
+        self._asked_at = -math.inf
+        self._denied = False
+
+    @property
+    def ids(self) -> set[str]:
+        """The ids of the replicas that have answered, or the id of a single server."""
+        if not self._names:
+            return {self._client._server_info["server_id"]}
+        return {self._replies[name][0] for name in self._names & self._replies.keys()}
+
+    @property
+    def version(self) -> tuple[int, ...]:
+        """The lowest major and minor version among the replicas and the connected server."""
+        texts = [self._replies[name][1] for name in self._names & self._replies.keys()]
+        texts.append(self._client._server_info["version"])
+        return min(tuple(map(int, re.findall(r"\d+", text)[:2])) for text in texts)
+
+    async def refresh(self, cluster: Any) -> None:
+        """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
+
+        The first call waits for a majority of the answers, which includes a server that survives
+        the next failover. Later calls keep the ids current while replicas restart one by one.
+        """
+        if cluster is None:
+            return
+        replicas = cluster.replicas or ()
+        self._names = {cluster.leader, *(each.name for each in replicas)}
+        if self._denied or time.monotonic() - self._asked_at < _PING_INTERVAL_S:
+            return
+        self._asked_at = time.monotonic()
+        if first := not self._inbox:
+            self._inbox = self._client.new_inbox()
+            await self._client.subscribe(self._inbox, cb=self._note_reply)
+        await self._client.publish(_PING, b'{"include_unused": true}', reply=self._inbox)
+        if first:
+            await self._await_replies(len(self._names) // 2 + 1)
+
+    async def await_all(self) -> None:
+        """Wait a limited time for the answers that are still outstanding."""
+        await self._await_replies(len(self._names))
+
+    def check_answered(self) -> None:
+        """Raise if no replica has reported its id."""
+        if not self.ids:
+            raise (SinkRefused if self._denied else SinkUnavailable)(
+                "the stream's replicas did not report their ids, so a restart of the cluster would "
+                f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
+            )
+
+    def note_denial(self, error: Exception) -> bool:
+        """Return whether `error` says that the user may not ask for the ids, and stop asking."""
+        text = str(error).lower()
+        denied = FORBIDDEN in text and _PING.lower() in text
+        self._denied |= denied
+        self._changed.set()
+        return denied
+
+    async def _await_replies(self, wanted: int) -> None:
+        async def wait() -> None:
+            while len(self.ids) < wanted and not self._denied:
+                self._changed.clear()
+                await self._changed.wait()
+
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(wait(), self._patience_s)
+
+    async def _note_reply(self, message: Any) -> None:
+        if message.data:
+            server = json.loads(message.data)["server"]
+            self._replies[server["name"]] = server["id"], server["ver"]
+        else:  # No server listens for the request.
+            self._denied = True
+        self._changed.set()
+
+
+async def find_unreadable(
+    request: Callable[..., Awaitable[Any]], first: int, last: int
+) -> set[int]:
+    """Read the messages that a power cut can have damaged, and return the missing numbers.
+
+    These are the messages from `first` to `last` that were stored shortly before `last`. If there
+    are very many, an evenly spaced sample is read. The server checks the structure of a whole file
+    when it reads any message from it.
+    """
+
+    async def read(seq: int) -> tuple[int, datetime] | None:
+        try:
+            found = (await request("STREAM.MSG.GET", seq=seq, next_by_subj=">"))["message"]
+        except js_errors.NotFoundError:
+            return None
+        return found["seq"], datetime.fromisoformat(found["time"][:19])
+
+    low, high, newest = max(first, 1), last, await read(last)
+    while newest and low < high:
+        middle = (low + high) // 2
+        if (found := await read(middle)) and found[1] < newest[1] - _UNSYNCED:
+            low = middle + 1
+        else:
+            high = middle
+    missing, seq, step = set(), low, 1 + (last - low) // _READS_MAX
+    while seq <= last:
+        found = await read(seq)
+        if found is None or found[0] != seq:
+            missing.add(seq)
+        seq = (found[0] if found else seq) + step
+    return missing
