@@ -150,6 +150,7 @@ def test_unusual_option_value_exits_cleanly(
         assert b"Traceback" not in done.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", arguments.OPTIONS)
 def test_set_with_an_unusual_value_exits_cleanly(name: str, tmp_path: Path) -> None:
     path = tmp_path / "queue"

@@ -21,6 +21,11 @@ def size(default: int, *, full: int) -> int:
     return full if FULL else default
 
 
+def exhaustive(*values: object) -> list[object]:
+    """Return parameters that run only with the exhaustive tests, because they are slow variants."""
+    return [pytest.param(value, marks=pytest.mark.exhaustive) for value in values]
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Show notices about shortened runs, which pytest would hide for passing tests."""
     for report in terminalreporter.getreports("passed"):

@@ -57,6 +57,7 @@ def _shell(home: Path, script: str) -> str:
     return done.stdout
 
 
+@pytest.mark.exhaustive
 def test_shell_examples_work(home: Path) -> None:
     pipe, worker, filtered, piped, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]

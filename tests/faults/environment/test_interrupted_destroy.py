@@ -72,6 +72,7 @@ def test_creation_waits_for_a_running_destroy(tmp_path: Path) -> None:
     assert drain(path) == [b"new"]
 
 
+@pytest.mark.exhaustive
 def test_open_succeeds_during_concurrent_destroys(tmp_path: Path) -> None:
     path = tmp_path / "spool"
     script = """

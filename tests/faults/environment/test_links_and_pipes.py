@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from instruments import exhaustive
 from rig import assert_message, assert_unchanged, drain, fingerprint
 
 NAMES = ["meta", "control", "cursor", "keys", "segment-000000000001"]
@@ -52,7 +53,7 @@ def _use(path: Path) -> None:
         q.put(b"more", key="more")
 
 
-@pytest.mark.parametrize("boot", ["this", "another"])
+@pytest.mark.parametrize("boot", ["this", *exhaustive("another")])
 @pytest.mark.parametrize("replacement", REPLACEMENTS)
 @pytest.mark.parametrize("name", NAMES)
 def test_symlinks_and_fifos_are_rejected(

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from instruments import exhaustive
 from mpqueue.reader import verify
 
 COUNT = 400
@@ -78,7 +79,7 @@ def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
 
 
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
-@pytest.mark.parametrize("acked", [0, 100])
+@pytest.mark.parametrize("acked", [100, *exhaustive(0)])
 @pytest.mark.parametrize("how", FAULTS)
 def test_lost_items_are_counted_exactly_and_reported_once(
     tmp_path: Path, how: str, acked: int, control: str, monkeypatch: pytest.MonkeyPatch
@@ -210,7 +211,7 @@ def _corrupt(files: list[Path], how: str) -> None:
         middle.write_bytes(first.read_bytes())
 
 
-@pytest.mark.parametrize("durability", ["none", "interval", "group"])
+@pytest.mark.parametrize("durability", ["none", *exhaustive("interval", "group")])
 @pytest.mark.parametrize("how", ["cut", "cut inside", "overwritten", "swapped", "doubled"])
 @pytest.mark.parametrize("repaired", [False, True])
 def test_corruption_without_a_reboot_counts_items_as_lost_not_torn(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from instruments import size
+from instruments import exhaustive, size
 from scripts import Script
 
 
@@ -191,7 +191,7 @@ def test_consumer_and_its_items_stay_with_the_parent(run_script: Script) -> None
     )
 
 
-@pytest.mark.parametrize("use", ["used there", "not used there"])
+@pytest.mark.parametrize("use", ["used there", *exhaustive("not used there")])
 @pytest.mark.parametrize("call", ["put", "put_many", "reserve", "standby", "join"])
 def test_fork_in_a_signal_handler_in_the_middle_of_a_call(
     run_script: Script, call: str, use: str

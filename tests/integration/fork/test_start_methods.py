@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from instruments import exhaustive
 from scripts import Script
 from work import CONTEXTS, METHODS
 
@@ -18,7 +19,7 @@ def run_script(tmp_path: Path, spool: Path) -> Script:
     return Script(tmp_path, spool)
 
 
-@pytest.mark.parametrize("durability", ["none", "group"])
+@pytest.mark.parametrize("durability", ["group", *exhaustive("none")])
 @pytest.mark.parametrize("method", METHODS)
 def test_children_put_through_the_handle_of_their_parent(
     run_script: Script, method: str, durability: str
@@ -88,7 +89,7 @@ def test_preloaded_handle_serves_eight_workers(run_script: Script, method: str) 
     )
 
 
-@pytest.mark.parametrize("method", CONTEXTS)
+@pytest.mark.parametrize("method", ["fork", "forkserver", *exhaustive("spawn")])
 def test_handles_work_in_process_pools(run_script: Script, method: str) -> None:
     run_script(
         """

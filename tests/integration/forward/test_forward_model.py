@@ -24,6 +24,7 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 import mpqueue
+from instruments import exhaustive
 from mpqueue import reader
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
@@ -477,7 +478,7 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [30, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples", [8, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
@@ -492,7 +493,7 @@ def test_every_item_is_accounted_for(examples: int) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"retain": 3600}], ids=["default", "retain"])
-@pytest.mark.parametrize("records", [5, 1000])
+@pytest.mark.parametrize("records", [5, *exhaustive(1000)])
 @pytest.mark.parametrize(
     "change",
     [

@@ -16,6 +16,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from databases import Backend
+from instruments import exhaustive
 from mpqueue.inbox import Inbox, WeakDurability
 from mpqueue.outbox import Outbox
 
@@ -71,7 +72,9 @@ def test_in_memory_and_temporary_databases_are_rejected(q: mpqueue.Queue, name: 
         connection.close()
 
 
-@pytest.mark.parametrize("value", ["on", "local", "remote_write", "remote_apply", "off"])
+@pytest.mark.parametrize(
+    "value", ["on", "off", *exhaustive("local", "remote_write", "remote_apply")]
+)
 def test_synchronous_commit_must_not_be_off(
     postgres: Backend, q: mpqueue.Queue, value: str
 ) -> None:

@@ -19,6 +19,7 @@ def pools(tmp_path: Path) -> Project:
     return Project("worker_pools.md", tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_starting_a_pool(pools: Project, tmp_path: Path) -> None:
     digest = hashlib.sha256((tmp_path / "jobs.py").read_bytes()).hexdigest()
     pools.run(pools.command("mpqueue init spool"))
@@ -27,6 +28,7 @@ def test_starting_a_pool(pools: Project, tmp_path: Path) -> None:
     assert f"print(summary)  # {printed}" in (tmp_path / "run_pool.py").read_text()
 
 
+@pytest.mark.exhaustive
 def test_the_idempotent_handler(pools: Project, tmp_path: Path) -> None:
     commands = pools.command("mpqueue init payments")
     pools.run(commands)

@@ -16,6 +16,7 @@ import pytest
 import children
 import mpqueue
 from conftest import OpenQueue, RunPython
+from instruments import exhaustive
 from mpqueue import codecs
 
 METHODS = ("fork", "spawn", "forkserver")
@@ -53,7 +54,7 @@ def test_parent_decodes_items_put_by_pool_workers(
     run_python(CALL, "pools", method, name, spool)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["fork", "forkserver", *exhaustive("spawn")])
 def test_queue_is_a_drop_in_replacement_for_joinable_queue(
     run_python: RunPython, spool: Path, method: str
 ) -> None:

@@ -492,6 +492,7 @@ def test_unsynced_bytes_are_reported_per_member(open_queue: OpenQueue, spool: Pa
     assert unsynced_bytes() == (0, 0)
 
 
+@pytest.mark.exhaustive
 def test_dead_members_are_folded_into_the_totals(open_queue: OpenQueue) -> None:
     """No count is lost when more processes die than the member table can hold."""
     q = open_queue(capacity=1, max_members=16, durability="none")

@@ -159,6 +159,7 @@ def test_each_entry_is_written_once_after_any_power_failure(
     assert deaths > 100 * SEEDS
 
 
+@pytest.mark.exhaustive
 def test_kill_during_rotation_keeps_the_configured_backups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

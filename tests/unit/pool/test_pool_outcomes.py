@@ -16,6 +16,7 @@ import pytest
 
 import mpqueue
 import pool_jobs
+from instruments import exhaustive
 from mpqueue._pool.scheduler import Scheduler
 from mpqueue.codecs import Aes
 from pool_rig import Rig
@@ -25,7 +26,7 @@ CRASHES = ("segfault", "kill", "_exit", "orphan", "break")
 FAILURES = ("fail", "exit", *CRASHES)
 
 
-@pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+@pytest.mark.parametrize("start_method", ["fork", *exhaustive("spawn", "forkserver")])
 def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any, seed: int) -> None:
     actions = ["ok"] * 400 + [*FAILURES, "reject", "retry", "pool"]
     random.Random(seed).shuffle(actions)
