@@ -161,7 +161,15 @@ class Outbox:
             outbox, function = map(
                 _database.text, self._database.read(query, [name, self._table])[0]
             )
+            # Remove the triggers that watch() installed under an earlier name of the table.
+            query = (
+                "SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM pg_trigger "
+                "WHERE tgfoid = to_regproc(?) AND tgparentid = 0 AND (tgrelid = to_regclass(?) OR "
+                "tgrelid IN (SELECT relid FROM pg_partition_tree(to_regclass(?))))"
+            )
+            earlier = self._database.read(query, [function, watched, watched])
             statements = [
+                *(_database.text(row[0]) for row in earlier),
                 f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
                 # The writer's session settings must not round or reformat values.
                 "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
@@ -170,7 +178,6 @@ class Outbox:
                 "'row', to_json(NEW), 'old', to_json(OLD)) ELSE json_build_object("
                 "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
                 "to_json(OLD) ELSE to_json(NEW) END) END::text, 'UTF8')); RETURN NULL; END $$",
-                f'DROP TRIGGER IF EXISTS "{prefix}" ON {watched}',
                 f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {watched} '
                 f"FOR EACH ROW EXECUTE FUNCTION {function}()",
             ]
@@ -181,11 +188,10 @@ class Outbox:
             )
             partitions = [_database.text(row[0]) for row in self._database.read(query, [watched])]
             for target in (watched, *partitions):
-                statements += [
-                    f'DROP TRIGGER IF EXISTS "truncate_{prefix}" ON {target}',
+                statements.append(
                     f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {target} '
-                    f"EXECUTE FUNCTION {function}()",
-                ]
+                    f"EXECUTE FUNCTION {function}()"
+                )
             return statements
         return self._sqlite_triggers(table, prefix)
 
@@ -240,21 +246,39 @@ class Outbox:
         # has no triggers for schema changes, so each write to the table checks the schema and
         # aborts if it has changed.
         schema = (
-            f"FROM sqlite_master WHERE tbl_name = '{table}' COLLATE NOCASE "
-            "AND (type = 'table' OR type = 'index' AND sql LIKE 'CREATE UNIQUE%')"
+            "FROM sqlite_master WHERE (type = 'table' OR type = 'index' AND sql LIKE "
+            "'CREATE UNIQUE%') AND tbl_name COLLATE NOCASE ="
         )
         known = _database.text(
-            self._database.read(f"SELECT group_concat(quote(sql)) {schema}")[0][0]
+            self._database.read(f"SELECT group_concat(quote(sql)) {schema} ?", [table])[0][0]
+        )
+        # Ask which table the trigger belongs to, because the table may have been renamed.
+        owner = (
+            "(SELECT tbl_name FROM sqlite_master "
+            f"WHERE type = 'trigger' AND name = '{prefix}_insert')"
         )
         guard = (
             f"SELECT RAISE(ABORT, 'mpqueue: the schema of {table} has changed, so the outbox would "
-            f'miss data; call Outbox.watch("{table}") again\') {schema} AND sql NOT IN ({known})'
+            f'miss data; call Outbox.watch("{table}") again, or with its new name if renamed\') '
+            f"{schema} {owner} AND sql NOT IN ({known})"
+        )
+        # Also remove what watch() installed under an earlier name of the table.
+        earlier = self._database.read(
+            "SELECT substr(name, 1, length(name) - 7) FROM main.sqlite_master "
+            "WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
+            "AND name GLOB '*_insert' AND instr(sql, ?)",
+            [table, f"{add} mpqueue_body"],
         )
         statements = [
-            f"DROP TABLE IF EXISTS main.{saved}",
-            f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)",
-            f"DROP TABLE IF EXISTS main.{candidate}",
+            f'DROP {kind} IF EXISTS main."{stem}_{name}"'
+            for stem in (prefix, *(_database.text(row[0]) for row in earlier))
+            for kind, names in (
+                ("TRIGGER", ("preinsert", "preupdate", "insert", "update", "delete")),
+                ("TABLE", ("conflicts", "candidate")),
+            )
+            for name in names
         ]
+        statements.append(f"CREATE TABLE main.{saved} ({', '.join(key)}, mpqueue_body)")
         before = {"insert": save, "update": f"{save} AND ({live}) != ({old})"}
         if uses_candidate:
             definitions = _column_definitions(self._database, table, columns)
@@ -272,11 +296,10 @@ class Outbox:
             ("delete", "AFTER DELETE", f"{forget}; {add} {body('delete', row='OLD')}"),
         ):
             check = f"{guard}; " if event.startswith("AFTER") else ""
-            statements += [
-                f'DROP TRIGGER IF EXISTS main."{prefix}_{name}"',
+            statements.append(
                 f'CREATE TRIGGER main."{prefix}_{name}" {event} ON "{table}" '
-                f"BEGIN {check}{action}; END",
-            ]
+                f"BEGIN {check}{action}; END"
+            )
         return statements
 
 

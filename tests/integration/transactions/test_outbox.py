@@ -529,3 +529,26 @@ def test_the_tables_do_not_depend_on_the_search_path(postgres: Backend, q: mpque
         connection.execute("SET LOCAL search_path = tenant")
         box.add(b"reply")
     assert _relayed(postgres, q) == [b"reply"]
+
+
+def test_a_renamed_table_reports_each_change_once_and_in_full(
+    backend: Backend, q: mpqueue.Queue
+) -> None:
+    connection = backend.connect()
+    outbox = Outbox(connection)
+    outbox.watch("effects")
+    connection.execute("ALTER TABLE effects RENAME TO sales")
+    connection.execute("ALTER TABLE sales ADD COLUMN cents INTEGER")
+    connection.commit()
+    insert = "INSERT INTO sales VALUES (1, 999)"
+    if isinstance(connection, sqlite3.Connection):
+        with pytest.raises(sqlite3.IntegrityError, match="has changed"), connection:
+            connection.execute(insert)
+        outbox.watch("sales")
+    connection.execute(insert)
+    connection.commit()
+    outbox.watch("sales")
+    connection.execute(insert)
+    connection.commit()
+    change = {"op": "insert", "table": "sales", "row": {"n": 1, "cents": 999}}
+    assert list(map(json.loads, _relayed(backend, q))) == [change] * 2
