@@ -47,6 +47,7 @@ class QueueHandler(logging.handlers.QueueHandler):
     Args:
         queue: An open queue, which the caller must close, or the path of a queue to open or create.
         timeout: Seconds that a log call waits for free space, or None to wait indefinitely.
+            The queue's own listener never waits, because only it can free the space.
         **options: Arguments for `mpqueue.Queue`. They are allowed only with a path.
 
     Raises:
@@ -123,16 +124,26 @@ class QueueHandler(logging.handlers.QueueHandler):
         if self._path is not None and self.queue.closed:
             # Copying the handle reopens the queue with its current options.
             self.queue = copy.copy(self.queue)
-        if self._unreported_drops:
+        if self._unreported_drops and not self._must_not_wait():
             dropped = count(self._unreported_drops, "log record", "were")
             text = f"{dropped} dropped: {self.queue.path} was full"
             self._put(self.prepare(records.notice(logging.WARNING, text)))
             self._unreported_drops = 0
         self._put(record)
 
+    def _must_not_wait(self) -> bool:
+        """Return whether puts can wait, but this thread is the listener that would free the space.
+
+        That thread must not take the handler's lock either, because a waiting put holds it.
+        """
+        found = self._timeout and watch.listeners.get(threading.get_ident())
+        return bool(found and found[0] == self.queue.uuid)
+
     def _put(self, body: bytes) -> None:
         queue, flushes = self.queue, self._this_thread.flushes
-        if flushes is None or type(queue).put is not mpqueue.Queue.put:
+        if self._must_not_wait():
+            accepted = queue.put(body, False, on_full="drop") is not None
+        elif flushes is None or type(queue).put is not mpqueue.Queue.put:
             accepted = queue.put(body, True, self._timeout, on_full="drop") is not None
         else:
             accepted = self._publish(body, flushes)
@@ -167,6 +178,10 @@ class QueueHandler(logging.handlers.QueueHandler):
         Returns:
             A true value if the record passed the filters.
         """
+        if self._must_not_wait():
+            if passed := self.filter(record):
+                self._send(passed if isinstance(passed, logging.LogRecord) else record)
+            return passed
         flushes: list[tuple[Any, int]] = []
         outer = self._this_thread.flushes
         try:
@@ -217,6 +232,7 @@ class QueueHandler(logging.handlers.QueueHandler):
                 self._busy = _IDLE
 
     def _send(self, record: logging.LogRecord) -> None:
+        causes = None
         try:
             if watch.listeners and (causes := watch.causes(self.queue.uuid)):
                 # The queue's own listener is logging. Allow one round, so that the loop ends.
@@ -226,6 +242,9 @@ class QueueHandler(logging.handlers.QueueHandler):
                 record = records.as_feedback(record)
             self.enqueue(self.prepare(record))
         except mpqueue.Full:
+            if causes:  # An error would make the listener retry, but a retry frees no space.
+                self.dropped += 1
+                return
             if watch.is_retried(record):
                 self.handleError(record)
                 return

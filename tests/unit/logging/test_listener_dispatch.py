@@ -164,3 +164,22 @@ def test_a_handler_that_logs_into_its_own_queue_does_not_loop(
     with QueueListener(q, Client()):
         q.join()
     assert (written, producer.dropped) == (["one", "POST"], 1)
+
+
+def test_a_listener_does_not_wait_for_its_own_full_queue(
+    open_queue: OpenQueue, logger: logging.Logger
+) -> None:
+    q = open_queue(capacity=1)
+    logger.addHandler(producer := QueueHandler(q, timeout=None))
+
+    class Client(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if record.getMessage() == "one":
+                logger.warning("POST")
+
+    logger.warning("one")
+    assert producer.lock is not None
+    # A thread that waits for space holds the handler's lock.
+    with producer.lock, QueueListener(q, Client()):
+        q.join()
+    assert producer.dropped == 1
