@@ -53,9 +53,10 @@ def capture(depth: int) -> Stack:
         frame = frame.f_back
     # In an executor's thread, the fifth frame from the outermost one is _WorkItem.run(), which
     # calls the submitted function.
-    if len(frames) < 5 or frames[-5].f_code.co_qualname != "_WorkItem.run":
+    if len(frames) >= 5 and frames[-5].f_code.co_qualname == "_WorkItem.run":
+        future = frames[-5].f_locals["self"].future
+    elif len(frames) < 3 or (future := _anyio_future(frames[-3])) is None:
         return Stack(frames, None, None)
-    future = frames[-5].f_locals["self"].future
     task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
     if task is not None:
         _last_call.references = weakref.ref(future), weakref.ref(task)
@@ -78,7 +79,8 @@ def capture(depth: int) -> Stack:
             frames.insert(end, frame)
     # Report the exception that the task was handling when this function was first called for this
     # executor call. If the task fails later, the work in this thread continues and is not affected.
-    return Stack(frames, task, vars(future).setdefault("_mpqueue_error", error))
+    future._mpqueue_error = error = getattr(future, "_mpqueue_error", error)
+    return Stack(frames, task, error)
 
 
 def is_application(frame: FrameType) -> bool:
@@ -111,6 +113,14 @@ def task_cancellations() -> int:
     return task.cancelling() if task else 0
 
 
+def _anyio_future(frame: FrameType) -> Any:
+    """Return the asyncio future of the call that `frame` runs, if it is AnyIO's thread loop."""
+    if frame.f_globals.get("__name__") != "anyio._backends._asyncio":
+        return None
+    future = frame.f_locals.get("future")
+    return future if hasattr(future, "get_loop") else None
+
+
 def _awaiting_task(future: Any, timeout: float) -> Any:
     """Return the asyncio task that awaits an executor's future, or None.
 
@@ -137,6 +147,8 @@ def _awaiting_task(future: Any, timeout: float) -> Any:
 
 def _wrapper(future: Any) -> Any:
     """Return the future that asyncio.wrap_future() has created for `future`, or None."""
+    if hasattr(future, "get_loop"):  # AnyIO uses an asyncio future directly.
+        return future
     for callback in getattr(future, "_done_callbacks", ()):
         if getattr(callback, "__module__", None) == "asyncio.futures":
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))

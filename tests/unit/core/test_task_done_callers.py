@@ -345,3 +345,19 @@ def test_a_worker_thread_is_not_affected_by_a_later_failure_of_its_task(q: Any) 
     with suppress(OSError):
         asyncio.run(main())
     assert left(q) == (2, 0)
+
+
+def test_a_function_in_an_anyio_thread_sees_the_awaiting_coroutine(q: Any) -> None:
+    to_thread = pytest.importorskip("anyio.to_thread")
+
+    async def main() -> None:
+        for divisor in (1, 0):
+            value = await to_thread.run_sync(q.get)
+            try:
+                divmod(1, divisor)
+            finally:
+                await to_thread.run_sync(lambda value: q.task_done(value), value)
+
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(main())
+    assert left(q) == (1, 1)
