@@ -4,11 +4,12 @@ An application may try to retry an item by putting it again with the same dedupl
 `once-id` header. The copy would be discarded, so the retry would never happen.
 
 native/python/put_retry.c states the rules and applies them to `Queue`. This module has the parts
-that an inbox and `StoreQueue` need.
+that an inbox, a job and `StoreQueue` need.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -24,6 +25,13 @@ class _PerThread(threading.local):
 
 
 this_thread = _PerThread()
+job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
+"""Return the ID of the item whose job this process is running. A pool's worker replaces this."""
+
+
+def is_job(uuid: bytes, seq: int) -> bool:
+    """Return whether this process is running the job of the item that was put as `seq`."""
+    return job_id().split(":")[::2] == [uuid.hex(), str(seq)]
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:

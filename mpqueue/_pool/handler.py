@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._core import stdlib_compat
+from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
@@ -42,19 +42,26 @@ class Application:
     initargs: tuple[Any, ...]
 
 
-def main(application: Application, end: WorkerEnd, method: str, inherited: output.Files) -> None:
+def main(
+    application: Application,
+    end: WorkerEnd,
+    method: str,
+    inherited: output.Files,
+    stateful: list[Any],
+) -> None:
     """Run a worker process: set it up, run jobs until told to quit, and flush its output.
 
     `method` is the multiprocessing start method. If it is "fork", `inherited` lists the regular
-    files that the supervisor has open for buffered writing. Otherwise, `inherited` is empty.
+    files that the supervisor has open for buffered writing, and `stateful` lists its compressed
+    files, archives and shelves. Otherwise, both lists are empty.
     """
     end.die_with_supervisor()
     end.redirect_stdout()
     if method == "fork":
-        output.after_fork()
+        output.after_fork(stateful)
     _configure_process(end)
     _serve(application, end, inherited)
-    end.send(Report("exiting", cause="; ".join(output.finalize(inherited))))
+    end.send(Report("exiting", cause="; ".join(output.finalize(inherited, needed=end))))
 
 
 def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
@@ -81,6 +88,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         end.end_output()
         end.send(Report("ready"))
         pid = os.getpid()
+        retries.job_id = lambda: job.running[1] if job.running else ""
         stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
             os.getpid() == pid
             and job.running is not None

@@ -21,15 +21,20 @@ import os
 import stat
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable, Iterable
+from types import FunctionType, ModuleType
 from typing import Any
 
 from mpqueue._util import linux
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
-_FILE = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
+_FILE: Any = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
+# Like compressors, the classes of these modules keep part of a file's state in memory.
+_STATEFUL = frozenset({*_COMPRESSORS, "zipfile", "tarfile", "shelve"})
+_WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
 Files = list["weakref.ref[Any]"]
 
@@ -39,7 +44,6 @@ def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
 
     Objects that gc.freeze() has frozen are not found.
     """
-    assert _FILE is not None
     found = []
     for file in [each for each in gc.get_objects() if issubclass(type(each), _FILE)]:
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
@@ -80,6 +84,9 @@ def compressed_file() -> str:
     Such a file is incomplete until it is closed.
     """
     found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
+    if zipfile := sys.modules.get("zipfile"):
+        archives = _find_instances(lambda kind: issubclass(kind, zipfile.ZipFile))
+        found += [each.fp for each in archives if each.fp and each.mode != "r"]
     for file in found:
         # A compressor that writes to memory has no descriptor.
         with contextlib.suppress(AttributeError, OSError):
@@ -195,22 +202,64 @@ def _needs_flush(file: Any) -> bool:
         return False
 
 
-def before_fork() -> Files:
+def _is_stateful(kind: type) -> bool:
+    """Return whether `kind` writes a file that only one process can complete."""
+    modules = (str(base.__module__).partition(".")[0] for base in kind.__mro__)
+    return hasattr(kind, "close") and not _STATEFUL.isdisjoint(modules)
+
+
+def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
+    """Search the heap for the objects that are not frozen and whose class is `wanted`."""
+    objects = gc.get_objects()
+    kinds = {id(type(each)): type(each) for each in objects}  # A class may be unhashable.
+    chosen = {key for key, kind in kinds.items() if wanted(kind)}
+    return [each for each in objects if id(type(each)) in chosen]
+
+
+def _disown(file: Any) -> None:
+    """Make a worker's copy of one of the supervisor's stateful files refuse all writes."""
+    kind = type(file)
+
+    def refuse(*args: Any, **kwargs: Any) -> None:
+        raise OSError(
+            f"cannot write to a {kind.__name__} that was opened before the worker was forked, "
+            "because the data would be lost; open a file for each worker in the initializer"
+        )
+
+    methods: dict[str, Any] = {name: refuse for name in _WRITE_METHODS if hasattr(kind, name)}
+    # Flushing or closing this copy would write the supervisor's pending data a second time.
+    methods |= dict.fromkeys(("flush", "close"), lambda *args: None)
+    file.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **methods})
+
+
+def before_fork() -> tuple[Files, list[Any]]:
     """Flush the supervisor's buffered output files, so that a worker inherits empty buffers.
 
-    Return the files that were flushed successfully. Errors are ignored.
+    Return the files that were flushed successfully, and the argument for `after_fork()`. Errors are
+    ignored.
     """
-    flushed = []
-    for reference in output_files():
-        with contextlib.suppress(AttributeError, OSError, ValueError):
-            reference().flush()  # type: ignore[union-attr]
-            flushed.append(reference)
-    return flushed
+    flushed, stateful = [], []
+    for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
+        with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
+            if _is_stateful(type(file.buffer if type(file) is io.TextIOWrapper else file)):
+                stateful.append(file)
+            elif type(file) is not io.FileIO and _needs_flush(file):
+                file.flush()
+                flushed.append(weakref.ref(file))
+    return flushed, stateful
 
 
-def after_fork() -> None:
+def after_fork(stateful: list[Any]) -> None:
     """Exclude the supervisor's objects and exit functions from `finalize()`."""
     gc.freeze()
+    for file in sorted(stateful, key=lambda file: type(file) is io.TextIOWrapper):
+        if type(file) is not io.TextIOWrapper:
+            with contextlib.suppress(TypeError):  # A class that is written in C cannot be replaced.
+                _disown(file)
+        elif not file.closed:
+            with contextlib.suppress(OSError):
+                file.flush()  # This discards the supervisor's pending text.
+            file.reconfigure(write_through=True)
     atexit._clear()
     finalizer: Any = weakref.finalize
     for inherited in list(finalizer._registry):
@@ -220,23 +269,63 @@ def after_fork() -> None:
     atexit.register(multiprocessing.util._exit_function)  # type: ignore[attr-defined]
 
 
-def finalize(inherited: Files) -> list[str]:
+def finalize(inherited: Files, needed: object) -> list[str]:
     """Wait for threads, run the exit functions and write out all files, as a normal exit does.
 
-    Return a description of each step that failed.
+    The objects that `needed` refers to stay usable. Return a description of each step that failed.
     """
     # Flush regular files first, because the worker is killed if a later step takes too long.
-    failures = _call_each("flush", _find_files(_is_regular))
+    failures = _flush_each(_find_files(_is_regular))
     threading._shutdown()  # type: ignore[attr-defined]
     failures += _run_exit_functions()
-    # A compressed file is complete only after it has been closed. Close the outer layers first.
-    layered = _find_files(lambda file: not _is_plain(file))
-    layered.sort(key=lambda file: not isinstance(file, io.TextIOWrapper))
-    failures += _call_each("flush", layered)
-    failures += _call_each("close", layered)
-    failures += _call_each("flush", filter(None, (reference() for reference in inherited)))
-    failures += _call_each("flush", _find_files(_is_plain))
+    failures += _run_finalizers(needed)
+    failures += _flush_each(filter(None, (reference() for reference in inherited)))
     return list(dict.fromkeys(failures))
+
+
+def _run_finalizers(needed: object) -> list[str]:
+    """Finalize the worker's objects, each before those that it uses, and then flush its files."""
+    seen: set[int] = set()
+    _inner_first([needed, sys.stderr], seen)
+    found = _find_instances(lambda kind: hasattr(kind, "__del__"))
+    # In a reference cycle, the object that is visited first is finalized first. A GzipFile is in a
+    # cycle with its private buffers, which must stay open until it has been closed.
+    found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
+    own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
+    for each in reversed(ordered):
+        if id(each) not in own:
+            continue
+        try:
+            if not isinstance(each, _FILE):
+                each.__del__()
+                continue
+            with contextlib.suppress(AttributeError, ValueError):  # The file is already closed.
+                if not _is_plain(each) and each.writable():
+                    each.close()  # The finalizer of a file would ignore any error.
+        except OSError as error:
+            name = getattr(each, "name", type(each).__name__)
+            failures.append(f"it could not close {name!r}: {error}")
+        except Exception:  # Python also prints and ignores an exception in __del__().
+            traceback.print_exc()
+    failures += _flush_each(_find_files(_is_plain))
+    # Keep the objects in a frozen cycle, so that Python does not finalize them a second time.
+    found.append(found)
+    gc.freeze()
+    return failures
+
+
+def _inner_first(roots: list[Any], seen: set[int]) -> list[Any]:
+    """Return the unseen objects that `roots` use, in depth-first postorder."""
+    ordered, stack = [], [(each, False) for each in reversed(roots)]
+    while stack:
+        each, expanded = stack.pop()
+        if expanded:
+            ordered.append(each)
+        elif id(each) not in seen and not issubclass(type(each), (type, ModuleType, FunctionType)):
+            seen.add(id(each))
+            stack.append((each, True))
+            stack += [(used, False) for used in gc.get_referents(each) if gc.is_tracked(used)]
+    return ordered
 
 
 def _run_exit_functions() -> list[str]:
@@ -252,13 +341,13 @@ def _run_exit_functions() -> list[str]:
     return failures
 
 
-def _call_each(method: str, files: Iterable[Any]) -> list[str]:
+def _flush_each(files: Iterable[Any]) -> list[str]:
     failures = []
     for file in files:
         try:
-            getattr(file, method)()
+            file.flush()
         except ValueError:  # The file has been closed.
             continue
         except Exception as error:
-            failures.append(f"it could not {method} {getattr(file, 'name', file)!r}: {error}")
+            failures.append(f"it could not flush {getattr(file, 'name', file)!r}: {error}")
     return failures

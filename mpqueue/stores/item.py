@@ -6,7 +6,6 @@ import contextlib
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-from threading import get_ident
 from typing import Any, Generic, Self
 
 from typing_extensions import TypeVar
@@ -36,7 +35,6 @@ class Delivery:
     acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
-    thread: int = 0  # The thread that last read the item or entered its `with` block.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -147,7 +145,6 @@ class StoreItem(Generic[T]):
         """
         if self._delivery is not None:
             self._delivery.started = True
-            self._delivery.thread = get_ident()
         return self._entry
 
     def ack(self, durable: bool = False) -> None:

@@ -22,7 +22,6 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
-from mpqueue._util.call_stack import running_loop
 from mpqueue.exceptions import (
     Closed,
     FlushFailed,
@@ -277,13 +276,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         self._dedup.hashes([checked(key)], self.path)
 
     def _is_processing(self, seq: int) -> bool:
-        """Return whether the item `seq` is in flight and the calling thread was the last to use it.
-
-        The result is false inside an event loop, where another task may have used the item.
-        """
+        """Return whether the item `seq` is in flight and the application has read it."""
         consumer = self._own_consumer()
         delivery = consumer and consumer._in_flight.get(seq)
-        return bool(delivery and delivery.thread == threading.get_ident() and not running_loop())
+        return bool(delivery and delivery.started)
 
     def _append_keyed(
         self,

@@ -190,7 +190,6 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = 0;
-    self->thread = UNLIKELY(item->ext_length) ? PyThread_get_thread_ident() : 0;
     self->ext = self->on_drop = self->outputs = NULL;
     self->rejected = self->started = 0;
     self->entered = (struct block_events){0};
@@ -318,8 +317,6 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     struct item_object *self = (struct item_object *)object;
     self->started = 1;
     self->entered = block_events(self->role->state);
-    if (UNLIKELY(self->ext))
-        self->thread = PyThread_get_thread_ident();
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);

@@ -174,7 +174,6 @@ struct item_object {
      * queue and `part` argument. */
     PyObject *outputs;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
-    unsigned long thread; /* if `ext` is set, the thread that reserved or entered the item */
     uint32_t attempts;
     struct block_events entered; /* the counts when the `with` block was entered */
     char settled;

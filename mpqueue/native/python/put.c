@@ -277,7 +277,11 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
         if (duplicate && metadata != Py_None)
             seq = 0;
-        if (status == MPQ_OK)
+        if (duplicate && delay && metadata == Py_None &&
+            (status == MPQ_OK || status == MPQ_FLUSH) &&
+            retry_delayed_refuse(self->handle, seq, false) < 0)
+            result = NULL;
+        else if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
         else if (status == MPQ_FLUSH)
             result = Py_BuildValue("(KK)", (unsigned long long)seq, (unsigned long long)ticket);

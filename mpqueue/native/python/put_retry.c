@@ -6,8 +6,8 @@
  * these cases:
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
- * - It has a delay, it duplicates an item that this thread is processing, and the thread is not
- *   running an event loop.
+ * - It has a delay, and it duplicates an item that this process is processing: one that is in
+ *   flight and has been read by any thread or task, or the item of the job that the process runs.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
@@ -59,15 +59,22 @@ int retry_key_refuse(struct state *state, PyObject *key, const char *path)
 
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put)
 {
-    /* Allow the put if an event loop may be running. Its tasks share one thread, so the put may
-     * come from a task that is not processing the item. */
-    if (may_run_loop(handle->state))
-        return 0;
+    bool processing = false;
     for (const struct item_object *item = handle->items; item; item = item->next)
-        if (item->seq == seq && item->thread == PyThread_get_thread_ident() && !item->settled &&
-            item->started)
-            return refuse(mpq_path(handle->queue), others_put);
-    return 0;
+        processing |= item->seq == seq && !item->settled && item->started;
+    if (!processing) {
+        PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+        PyObject *result = module ? PyObject_CallMethod(module, "is_job", "y#K",
+                                                        (const char *)mpq_uuid(handle->queue),
+                                                        (Py_ssize_t)16, (unsigned long long)seq)
+                                  : NULL;
+        Py_XDECREF(module);
+        if (!result)
+            return -1;
+        processing = result == Py_True;
+        Py_DECREF(result);
+    }
+    return processing ? refuse(mpq_path(handle->queue), others_put) : 0;
 }
 
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import pipeline
+from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -59,10 +59,9 @@ def test_a_retry_is_not_discarded_as_a_duplicate(q: Any, style: str) -> None:
 
 def test_an_ordinary_duplicate_of_an_item_in_flight_succeeds(q: Any, tmp_path: Path) -> None:
     seq = q.put(b"job", key="order")
-    with q.consumer() as consumer, ThreadPoolExecutor(1) as producer, consumer.reserve() as item:
+    with q.consumer() as consumer, consumer.reserve() as item:
         assert item.key == b"order"
         assert q.put(b"job", key=b"order") == seq
-        assert producer.submit(q.put, b"job", key="order", delay=1).result() == seq
         with mpqueue.Queue(tmp_path / "next", key_window=10) as following:
             following.put(item.body, key=item.key)
     assert len(q) == 0
@@ -158,3 +157,32 @@ def test_a_delayed_batch_that_retries_the_current_item_raises(q: Any, atomic: bo
         with consumer.reserve():  # Other duplicates are still discarded silently.
             q.put_many([b"new"], keys=["new"], delay=60, atomic=atomic)
     assert len(q) == 1
+
+
+@pytest.mark.parametrize("caller", ["task", "thread"])
+def test_a_delayed_retry_raises_in_any_thread_or_task(q: Any, caller: str) -> None:
+    async def retry() -> None:
+        if caller == "task" and isinstance(q, mpqueue.Queue):
+            await AsyncQueue(q).put(b"job", key="job", delay=60)
+        elif caller == "task":
+            q.put(b"job", key="job", delay=60)
+        else:
+            await asyncio.to_thread(q.put, b"job", key="job", delay=60)
+
+    q.put(b"job", key="job")
+    with q.consumer() as consumer, pytest.raises(ValueError, match="nack"), consumer.reserve():
+        asyncio.run(retry())
+    assert len(q) == 1
+
+
+def test_a_delayed_retry_raises_in_the_command_of_a_job(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q = open_queue(key_window=10)
+    seqs = q.put_many([b"job", b"other"], keys=["job", "other"])
+    with q.consumer() as consumer:
+        (item := consumer.reserve()).release()
+        monkeypatch.setenv("MPQUEUE_ID", item.id)
+    with pytest.raises(ValueError, match="nack"):
+        q.put(b"job", key="job", delay=60)
+    assert q.put(b"other", key="other", delay=60) == seqs[1]

@@ -4,9 +4,12 @@ import atexit
 import gzip
 import os
 import resource
+import shelve
 import subprocess
 import sys
+import tarfile
 import time
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -17,11 +20,19 @@ import mpqueue
 from conftest import OpenQueue
 
 SCRIPT = """
-import atexit, gzip, os, sys, tempfile, mpqueue
+import atexit, gzip, os, sys, tempfile, zipfile, mpqueue
 early = open("early", "a")
 
+class Archive:
+    def __init__(self):
+        self.file = zipfile.ZipFile("archive", "a")
+
+    def __del__(self):
+        self.file.writestr("last", "")
+
 def connect():
-    global out, packed, scratch
+    global out, packed, scratch, archive
+    archive = Archive()
     out, packed = open("out", "a"), gzip.open("packed", "wt")
     scratch = tempfile.TemporaryDirectory(prefix="scratch", dir=".")
     atexit.register(print, "worker exit")
@@ -63,6 +74,8 @@ def test_a_worker_exits_like_a_normal_program(tmp_path: Path, method: str) -> No
     assert found == ["header\nab", "ab", "ab"]
     assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"ab"
     assert not list(tmp_path.glob("scratch*"))
+    with zipfile.ZipFile(tmp_path / "archive") as archive:
+        assert archive.namelist() == ["last"]
 
 
 def test_a_crash_does_not_discard_the_output_of_earlier_jobs(tmp_path: Path) -> None:
@@ -123,13 +136,14 @@ def test_an_unclean_exit_is_not_a_success(
 
 
 @FORK
+@pytest.mark.parametrize("opener", [gzip.open, zipfile.ZipFile])
 def test_a_crash_with_an_open_compressed_file_is_reported(
-    open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture, opener: Any
 ) -> None:
     def handle(value: bytes) -> None:
         if kept:
             os._exit(1)
-        kept.append(gzip.open(tmp_path / "out.gz", "at"))
+        kept.append(opener(tmp_path / "out.gz", "a"))
 
     assert work(open_queue(), handle, 2).unclean_exits == 1
     assert "out.gz" in caplog.text
@@ -193,3 +207,52 @@ def test_a_crash_with_a_compressed_file_from_a_later_job_is_unclean(
             os._exit(1)
 
     assert work(open_queue(), handle, 3).unclean_exits == 1
+
+
+@FORK
+def test_a_worker_finalizes_only_its_own_objects(open_queue: OpenQueue, tmp_path: Path) -> None:
+    class Marker:
+        def __del__(self) -> None:
+            (tmp_path / "finalized").touch()
+
+    def handle(value: bytes) -> None:
+        kept.append(shelve.open(str(tmp_path / "shelf"), writeback=True))
+        kept[-1].setdefault("jobs", []).append(value)
+
+    _inherited = Marker()
+    assert work(open_queue(), handle).exit_code == 0
+    assert not (tmp_path / "finalized").exists()
+    with shelve.open(str(tmp_path / "shelf")) as shelf:
+        assert shelf["jobs"] == [b"0"]
+
+
+@FORK
+def test_only_jobs_that_write_to_an_inherited_archive_fail(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    with (
+        gzip.open(tmp_path / "log.gz", "at") as log,
+        zipfile.ZipFile(tmp_path / "zip", "w") as zipped,
+        tarfile.open(tmp_path / "tar", "w:gz") as tar,
+        shelve.open(str(tmp_path / "shelf")) as shelf,
+    ):
+        jobs: list[Any] = [
+            lambda: log.write("job"),
+            lambda: zipped.writestr("job", ""),
+            lambda: tar.addfile(tarfile.TarInfo("job")),
+            lambda: shelf.update(job=1),
+            log.flush,
+        ]
+        log.write("supervisor")
+        summary = work(q := open_queue(), lambda job: jobs[int(job)](), len(jobs))
+    assert (summary.done, summary.dead_lettered, summary.unclean_exits) == (1, 4, 0)
+    assert all("initializer" in f"{each.reason} {each.last_failure}" for each in q.dead)
+    assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"supervisor"
+
+
+@FORK
+def test_a_job_that_puts_its_own_key_with_a_delay_fails(open_queue: OpenQueue) -> None:
+    q = open_queue(key_window=10)
+    q.put_many([b"a", b"b"], keys=["a", "b"])
+    summary = work(q, lambda _: q.put(b"a", key="a", delay=60), 0)
+    assert (summary.done, [letter.body for letter in q.dead]) == (1, [b"a"])
