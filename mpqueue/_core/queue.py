@@ -22,7 +22,7 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.consumer import Consumer
 from mpqueue._core.dead_letters import DeadLetters
 from mpqueue._core.purge import purge
-from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
+from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout, consuming_handles
 from mpqueue._core.tasks import Tasks
 from mpqueue._model import sizing
 from mpqueue._model.options import (
@@ -350,6 +350,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
     def _register(self, consumer: Consumer[T]) -> Consumer[T]:
         self._consumer = weakref.ref(consumer)
         self._consumer_pid = os.getpid()
+        consuming_handles[self.uuid] = self
         return consumer
 
     def _own_consumer(self) -> Consumer[T] | None:

@@ -11,8 +11,18 @@ from __future__ import annotations
 
 import os
 import threading
+import weakref
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, TypeVar
+
+from mpqueue._util.call_stack import calling_task, running_loop
+
+R = TypeVar("R")
+Caller = tuple[int, object]
+"""The ID of a thread, and a weak reference to an asyncio task or None."""
+
+ADVICE = "Retry the item with item.nack(delay=...), or put it with a different key"
+"""The end of the message of a refused retry, here and in put_retry.c."""
 
 
 class _PerThread(threading.local):
@@ -22,6 +32,8 @@ class _PerThread(threading.local):
     # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
+    # The caller for which this thread is running `call_as()`.
+    caller: Caller | None = None
 
 
 this_thread = _PerThread()
@@ -32,6 +44,28 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 def is_job(uuid: bytes, seq: int) -> bool:
     """Return whether this process is running the job of the item that was put as `seq`."""
     return job_id().split(":")[::2] == [uuid.hex(), str(seq)]
+
+
+def caller() -> Caller:
+    """Return the thread and the task on whose behalf the current put is running."""
+    if this_thread.caller is not None:
+        return this_thread.caller
+    task = calling_task()
+    return threading.get_ident(), None if task is None else weakref.ref(task)
+
+
+def call_as(origin: Caller, put: Callable[..., R], *args: Any) -> R:
+    """Call `put` on behalf of `origin`, which `caller()` returned in another thread."""
+    this_thread.caller = origin
+    try:
+        return put(*args)
+    finally:
+        this_thread.caller = None
+
+
+def owner() -> object:
+    """Return the part of `caller()` that owns an item that is read now, or None in a callback."""
+    return caller()[1] if running_loop() else threading.get_ident()
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
@@ -45,6 +79,5 @@ def same_key(path: str, others_put: bool = False) -> ValueError:
     outcome = "only the other items were put" if others_put else "nothing was put"
     return ValueError(
         f"{path}: this put has the deduplication key of the item being processed, so it would be "
-        f"discarded as a duplicate; {outcome}. Retry the item with item.nack(delay=...), or "
-        "put it with a different key"
+        f"discarded as a duplicate; {outcome}. {ADVICE}"
     )

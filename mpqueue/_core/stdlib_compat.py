@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic
@@ -15,11 +16,19 @@ from mpqueue._core import unwinding
 from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._model.stats import Stats
 from mpqueue._native import getpid
+from mpqueue._util import log
 from mpqueue.exceptions import Closed, ConsumerBusy, Full
 
 T = TypeVar("T", default=bytes)
 
 _JOIN_POLL_SECONDS = 0.05
+PUT_WARN_SECONDS = 5.0
+
+consuming_handles: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+"""For each queue UUID, the handle in this process that last opened a consumer."""
+
+pool_queue = ""
+"""In a pool worker, the UUID of the pool's queue."""
 
 pool_is_deadlocked: Callable[[Any, int], bool] | None = None
 """In a pool worker, a function that tells the supervisor that a put is waiting for space.
@@ -53,14 +62,17 @@ class StdlibMixin(Generic[T]):
     _is_shutdown: bool
     # After shutdown(immediate=True), join() does not wait for undelivered items.
     _immediate_shutdown = False
-    # The monotonic times at which _refuse_deadlock() first and last saw the current stall, and the
+    # The monotonic times at which _stall() first and last saw the current stall, and the
     # queue's progress count during that stall.
     _self_blocked = (0.0, 0.0, 0)
+    _warned_of_stall = False
 
     if TYPE_CHECKING:
 
         @property
         def path(self) -> str: ...
+        @property
+        def uuid(self) -> str: ...
         @property
         def closed(self) -> bool: ...
         def __len__(self) -> int: ...
@@ -105,29 +117,24 @@ class StdlibMixin(Generic[T]):
 
         This is called periodically while a put without a timeout waits for space.
         """
-        if tasks := self._tasks.get(getpid()):
-            tasks.put_blocked(self)
+        if not (tasks := self._tasks.get(getpid())):
+            self._refuse_deadlock()
+        elif tasks.put_blocked(self):
             return
+        self._warn_if_stalled()
+
+    def _refuse_deadlock(self) -> None:
+        """Raise Full if the waiting put certainly keeps the consumer from freeing space."""
         # If greenlet is imported, assume that another greenlet may be consuming, because
         # active_count() does not count greenlets.
         alone = threading.active_count() == 1 and "greenlet" not in sys.modules
-        main = threading.current_thread() is threading.main_thread()
-        self._refuse_deadlock("the only thread of this process" if alone else "", main)
-
-    def _refuse_deadlock(self, only_worker: str, blocks_job: bool) -> None:
-        """Raise Full if the puts that wait for space keep the consumer from freeing any.
-
-        Args:
-            only_worker: A description of the blocked caller if nothing else in this process can
-                settle an item, or else "".
-            blocks_job: Whether the caller blocks the running job, if this is a worker process.
-        """
-        if only_worker and self._own_consumer() is not None:
-            if self._stalled_at() is None:
+        if alone and self._own_consumer() is not None:
+            if self._stall()[0] < STALL_WARN_SECONDS:
                 return
-            cause = f"{only_worker} is also the consumer"
-        elif blocks_job and pool_is_deadlocked is not None:
-            if (progress := self._stalled_at()) is None or not pool_is_deadlocked(self, progress):
+            cause = "the only thread of this process is also the consumer"
+        elif pool_is_deadlocked and threading.current_thread() is threading.main_thread():
+            seconds, progress = self._stall()
+            if seconds < STALL_WARN_SECONDS or not pool_is_deadlocked(self, progress):
                 return
             cause = "every running job of its worker pool is waiting for space"
         else:
@@ -139,14 +146,30 @@ class StdlibMixin(Generic[T]):
             "before putting more"
         )
 
-    def _stalled_at(self) -> int | None:
-        """Return the queue's progress count if calls have seen no change for STALL_WARN_SECONDS."""
+    def _warn_if_stalled(self) -> None:
+        """Warn once if a put without a timeout may be blocking the queue's own consumer."""
+        consumer = self._own_consumer() or consuming_handles.get(self.uuid, self)._own_consumer()
+        if consumer is None and pool_queue != self.uuid:
+            return
+        if self._stall()[0] >= PUT_WARN_SECONDS and not self._warned_of_stall:
+            self._warned_of_stall = True
+            log.warn(
+                "%s: put() is waiting for space, and no item has been acked for %g seconds. This "
+                "process also processes the queue's items. If they cannot be acked until the put "
+                "returns, it will wait forever. In that case, raise the queue's limit, put into "
+                "another queue, or pass a timeout",
+                self.path,
+                PUT_WARN_SECONDS,
+            )
+
+    def _stall(self) -> tuple[float, int]:
+        """Return the seconds since a waiting put last saw progress, and the progress count."""
         now, progress = time.monotonic(), progress_of(self.stats())
         first, last, before = self._self_blocked
         if progress != before or now - last >= 2 * STALL_WARN_SECONDS:
             first = now
         self._self_blocked = first, now, progress
-        return progress if now - first >= STALL_WARN_SECONDS else None
+        return now - first, progress
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         """Return the value of the next item, as `queue.Queue.get` does.

@@ -687,11 +687,15 @@ class Tasks(FastTasks):
             elif (item := self.consumer.reserve(min(left, POLL_SECONDS))) is not None:
                 return item
 
-    def put_blocked(self, queue: StdlibMixin[Any]) -> None:
-        """Warn or raise if a put waits for space that its own thread's unacked items occupy."""
+    def put_blocked(self, queue: StdlibMixin[Any]) -> bool:
+        """Warn or raise if a put waits for space that its own thread's unacked items occupy.
+
+        Return False if this check does not apply to the calling thread.
+        """
         self._leave_fast_path()
-        if self._count and get_ident() in self._workers:
+        if applies := bool(self._count and get_ident() in self._workers):
             self._check_stall(queue, queue.stats(), math.inf)
+        return applies
 
     def join_blocked(self, queue: StdlibMixin[Any], waited: float) -> None:
         """Warn or raise if join() waits for task_done() calls that no thread seems to make.

@@ -47,18 +47,18 @@ def main(
     end: WorkerEnd,
     method: str,
     inherited: output.Files,
-    stateful: list[Any],
+    shared: list[Any],
 ) -> None:
     """Run a worker process: set it up, run jobs until told to quit, and flush its output.
 
     `method` is the multiprocessing start method. If it is "fork", `inherited` lists the regular
-    files that the supervisor has open for buffered writing, and `stateful` lists its compressed
-    files, archives and shelves. Otherwise, both lists are empty.
+    files that the supervisor has open for buffered writing, and `shared` lists its pipes,
+    compressed files, archives and shelves. Otherwise, both lists are empty.
     """
     end.die_with_supervisor()
     end.redirect_stdout()
     if method == "fork":
-        output.after_fork(stateful)
+        output.after_fork(shared)
     _configure_process(end)
     _serve(application, end, inherited)
     end.send(Report("exiting", cause="; ".join(output.finalize(inherited, needed=end))))
@@ -89,6 +89,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         end.send(Report("ready"))
         pid = os.getpid()
         retries.job_id = lambda: job.running[1] if job.running else ""
+        stdlib_compat.pool_queue = application.queue.uuid
         stdlib_compat.pool_is_deadlocked = lambda queue, progress: (
             os.getpid() == pid
             and job.running is not None

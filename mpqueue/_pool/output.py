@@ -18,25 +18,36 @@ import io
 import logging
 import multiprocessing.util
 import os
+import select
 import stat
 import sys
 import threading
 import traceback
 import weakref
 from collections.abc import Callable, Iterable
-from types import FunctionType, ModuleType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
 from mpqueue._util import linux
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
+_WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
 _FILE: Any = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
 # Like compressors, the classes of these modules keep part of a file's state in memory.
-_STATEFUL = frozenset({*_COMPRESSORS, "zipfile", "tarfile", "shelve"})
+_STATEFUL = frozenset({*_COMPRESSORS, "zipfile", "tarfile", "shelve", "zstandard", "zstd"})
+_STANDARD = sys.stdlib_module_names | {""}
+_RUNNING = {
+    id(GeneratorType): "gi_running",
+    id(CoroutineType): "cr_running",
+    id(AsyncGeneratorType): "ag_running",
+}
 _WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
 Files = list["weakref.ref[Any]"]
+
+_used_streams: dict[int, Any] = {}
+"""The supervisor's pipes and sockets that this worker has written to, by object ID."""
 
 
 def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
@@ -177,6 +188,8 @@ class OpenFiles:
                     self._files.append(reference)
                     self.left_open |= type(reference()) in _BUFFERED
         opened: list[Any] = [sys.stdout, *[reference() for reference in self._files]]
+        while _used_streams:
+            opened.append(_used_streams.popitem()[1])
         for file in opened:
             try:
                 file.flush()
@@ -216,20 +229,56 @@ def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     return [each for each in objects if id(type(each)) in chosen]
 
 
+def _layers(file: Any) -> list[Any]:
+    """Return `file` and the objects below its text and buffering layers, outermost first."""
+    if type(file) not in _WRAPPERS:
+        return [file]
+    return [file, *_layers(file.buffer if type(file) is io.TextIOWrapper else file.raw)]
+
+
 def _disown(file: Any) -> None:
-    """Make a worker's copy of one of the supervisor's stateful files refuse all writes."""
-    kind = type(file)
+    """Make a worker's copy of one of the supervisor's stateful files refuse all writes.
+
+    The layers below `file` must be disowned first.
+    """
+    kind, name = type(file), type(_layers(file)[-1]).__name__
 
     def refuse(*args: Any, **kwargs: Any) -> None:
         raise OSError(
-            f"cannot write to a {kind.__name__} that was opened before the worker was forked, "
+            f"cannot write to a {name} that was opened before the worker was forked, "
             "because the data would be lost; open a file for each worker in the initializer"
         )
 
-    methods: dict[str, Any] = {name: refuse for name in _WRITE_METHODS if hasattr(kind, name)}
+    methods: dict[str, Any] = {each: refuse for each in _WRITE_METHODS if hasattr(kind, each)}
     # Flushing or closing this copy would write the supervisor's pending data a second time.
     methods |= dict.fromkeys(("flush", "close"), lambda *args: None)
-    file.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **methods})
+    if kind not in _WRAPPERS:
+        file.__class__ = type(name, (kind,), {"__slots__": (), **methods})
+        return
+    if kind is io.TextIOWrapper and getattr(file.buffer.write, "__name__", "") == "refuse":
+        # A csv.writer has saved the original write(), so make that method fail too.
+        with contextlib.suppress(OSError):
+            file.flush()  # This discards the supervisor's pending text.
+        file.reconfigure(write_through=True)
+    vars(file).update(methods)
+
+
+def _is_stream(file: Any) -> bool:
+    """Return whether `file` buffers writes to a pipe or socket other than stdout and stderr."""
+    if type(file) not in _WRAPPERS or not file.writable() or file.fileno() <= 2:
+        return False
+    return stat.S_IFMT(os.fstat(file.fileno()).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK)
+
+
+def _write_stream(file: Any, data: Any) -> Any:
+    """Write to one of the supervisor's streams, and have it flushed when the job ends.
+
+    The other streams are never flushed, because a thread of the supervisor may have held their
+    locks when the worker was forked.
+    """
+    written = type(file).write(file, data)
+    _used_streams[id(file)] = file
+    return written
 
 
 def before_fork() -> tuple[Files, list[Any]]:
@@ -238,28 +287,32 @@ def before_fork() -> tuple[Files, list[Any]]:
     Return the files that were flushed successfully, and the argument for `after_fork()`. Errors are
     ignored.
     """
-    flushed, stateful = [], []
+    flushed, shared = [], []
     for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
-            if _is_stateful(type(file.buffer if type(file) is io.TextIOWrapper else file)):
-                stateful.append(file)
+            if _is_stateful(type(_layers(file)[-1])):
+                shared.append(file)
             elif type(file) is not io.FileIO and _needs_flush(file):
                 file.flush()
                 flushed.append(weakref.ref(file))
-    return flushed, stateful
+            elif _is_stream(file):
+                shared.append(file)
+                (poll := select.poll()).register(file, select.POLLOUT)
+                if poll.poll(0):  # Do not wait for the reader of a full pipe.
+                    file.flush()
+    return flushed, sorted(shared, key=lambda file: len(_layers(file)))
 
 
-def after_fork(stateful: list[Any]) -> None:
+def after_fork(shared: list[Any]) -> None:
     """Exclude the supervisor's objects and exit functions from `finalize()`."""
     gc.freeze()
-    for file in sorted(stateful, key=lambda file: type(file) is io.TextIOWrapper):
-        if type(file) is not io.TextIOWrapper:
-            with contextlib.suppress(TypeError):  # A class that is written in C cannot be replaced.
+    for file in shared:
+        # A class that is written in C cannot be replaced, and a file may be closed or detached.
+        with contextlib.suppress(AttributeError, TypeError, ValueError):
+            if _is_stateful(type(_layers(file)[-1])):
                 _disown(file)
-        elif not file.closed:
-            with contextlib.suppress(OSError):
-                file.flush()  # This discards the supervisor's pending text.
-            file.reconfigure(write_through=True)
+            else:
+                file.write = functools.partial(_write_stream, file)
     atexit._clear()
     finalizer: Any = weakref.finalize
     for inherited in list(finalizer._registry):
@@ -280,6 +333,7 @@ def finalize(inherited: Files, needed: object) -> list[str]:
     failures += _run_exit_functions()
     failures += _run_finalizers(needed)
     failures += _flush_each(filter(None, (reference() for reference in inherited)))
+    failures += _flush_each(list(_used_streams.values()))
     return list(dict.fromkeys(failures))
 
 
@@ -291,9 +345,12 @@ def _run_finalizers(needed: object) -> list[str]:
     # In a reference cycle, the object that is visited first is finalized first. A GzipFile is in a
     # cycle with its private buffers, which must stay open until it has been closed.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
+    # Otherwise, the object that is visited last is finalized first. The application's finalizers
+    # must run first, because they may use a file or a connection through a global variable.
+    found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):
-        if id(each) not in own:
+        if id(each) not in own or _is_running(each):
             continue
         try:
             if not isinstance(each, _FILE):
@@ -305,13 +362,29 @@ def _run_finalizers(needed: object) -> list[str]:
         except OSError as error:
             name = getattr(each, "name", type(each).__name__)
             failures.append(f"it could not close {name!r}: {error}")
-        except Exception:  # Python also prints and ignores an exception in __del__().
+        except Exception as error:
             traceback.print_exc()
+            # The finalizers of asyncio raise if their loop is closed, and a warning filter can turn
+            # a ResourceWarning into an exception. Neither means that data was lost.
+            if _package(each) != "asyncio" and not isinstance(error, Warning):
+                kind = type(each).__name__
+                failures.append(f"the finalizer of {kind} raised {type(error).__name__}")
     failures += _flush_each(_find_files(_is_plain))
     # Keep the objects in a frozen cycle, so that Python does not finalize them a second time.
     found.append(found)
     gc.freeze()
     return failures
+
+
+def _package(each: Any) -> str:
+    """Return the package that defines an object's finalizer, or "" if it is written in C."""
+    return (getattr(type(each).__del__, "__module__", None) or "").partition(".")[0]
+
+
+def _is_running(each: Any) -> bool:
+    """Return whether `each` is a generator or coroutine that a daemon thread is executing."""
+    flag = _RUNNING.get(id(type(each)))
+    return flag is not None and getattr(each, flag)
 
 
 def _inner_first(roots: list[Any], seen: set[int]) -> list[Any]:

@@ -38,8 +38,8 @@ class Worker(Child):
                 self.stdout = Capture(end.marker)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
-            inherited, stateful = output.before_fork() if method == "fork" else ([], [])
-            arguments = (application, end, method, inherited, stateful)
+            inherited, shared = output.before_fork() if method == "fork" else ([], [])
+            arguments = (application, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)
             self._process.start()
         except BaseException:

@@ -22,7 +22,6 @@ from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
 from mpqueue._native import is_shutdown
-from mpqueue.aio.deadlock import has_reserved
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.throttle import Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
@@ -206,8 +205,6 @@ class AsyncConsumer(Generic[T]):
 
     async def _take(self, take: Callable[[], R | None], timeout: float | None) -> R | None:
         deadline = deadline_of(timeout)
-        if not has_reserved.get():
-            has_reserved.set(True)
         if not self._waiters and not self._throttle.admit():
             await self._throttle.wait()
             if self._closing or self._threads.forked():

@@ -13,7 +13,6 @@ from collections import OrderedDict
 from typing import Any
 
 from mpqueue._core.queue import Queue
-from mpqueue.aio.deadlock import has_reserved
 from mpqueue.aio.executor import ThreadPool
 from mpqueue.exceptions import Full
 
@@ -31,8 +30,6 @@ class PutCoordinator:
 
         Each key is a *turn*, the future on which a put waits. Its value is the put's timeout timer.
         """
-        self.consuming: set[asyncio.Future[None]] = set()
-        """The turns of the puts that have no timeout and come from a task that also consumes."""
         self._expired: set[asyncio.Future[None]] = set()
         self._full: Full | None = None
         self._queue = queue
@@ -54,8 +51,6 @@ class PutCoordinator:
         elif deadline is not None:
             timer = self.loop.call_at(deadline, self._expire, turn)
         self.turns[turn] = timer
-        if deadline is None and has_reserved.get():
-            self.consuming.add(turn)
         return turn
 
     def leave(self, turn: asyncio.Future[None]) -> None:
@@ -64,7 +59,6 @@ class PutCoordinator:
         if (timer := self.turns.pop(turn)) is not None:
             timer.cancel()
         self._expired.discard(turn)
-        self.consuming.discard(turn)
         if was_first:
             self._full = None
             # Wake the next put, unless it was canceled or has timed out. In that case, it will call

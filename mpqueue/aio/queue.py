@@ -9,7 +9,6 @@ policy. `put_many()` always performs both steps in a thread.
 from __future__ import annotations
 
 import asyncio
-import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Self, Unpack, overload
@@ -17,10 +16,10 @@ from typing import Any, Generic, Self, Unpack, overload
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
+from mpqueue._core import retries
 from mpqueue._core.queue import Queue
 from mpqueue._model.options import PutOptions
 from mpqueue._util import uncommitted
-from mpqueue.aio import deadlock
 from mpqueue.aio.consumer import AsyncConsumer
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.put_coordinator import PutCoordinator
@@ -101,8 +100,7 @@ class AsyncQueue(Generic[T]):
             The sequence number of the item.
 
         Raises:
-            Full: The timeout expired, or the put would wait forever because it blocks the queue's
-                own consumer. See `Queue.put` for the other exceptions.
+            Full: The timeout expired. See `Queue.put` for the other exceptions.
         """
         self._threads.check_process()
         deadline = deadline_of(timeout)
@@ -267,7 +265,7 @@ class AsyncQueue(Generic[T]):
             # puts behind this one that the queue is full.
             wait = 0.0
             while True:
-                job = self._threads.start(claim, wait)
+                job = self._threads.start(retries.call_as, retries.caller(), claim, wait)
                 try:
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
                     return job.result()
@@ -276,7 +274,7 @@ class AsyncQueue(Generic[T]):
                         raise
                     coordinator.report_full(error)
                 if deadline is None:
-                    self._refuse_deadlock(coordinator)
+                    self.queue._warn_if_stalled()
         finally:
             if job is not None and not job.done():
                 # The thread may still add the item, so make later puts wait until the thread ends.
@@ -284,18 +282,6 @@ class AsyncQueue(Generic[T]):
                 job.add_done_callback(leave)
             else:
                 leave(job)
-
-    def _refuse_deadlock(self, coordinator: PutCoordinator) -> None:
-        """Raise Full if the first waiting put can never succeed."""
-        blocked = {turn for turn, timer in coordinator.turns.items() if timer is None}
-        if (consumer := self._consumer()) is not None and not self.queue.stats().delayed_items:
-            blocked.update(consumer._waiters)
-        stuck = deadlock.loop_is_stuck(blocked)
-        alone = stuck and coordinator.consuming and deadlock.other_threads_are_idle()
-        self.queue._refuse_deadlock(
-            "this event loop, in which every task is blocked," if alone else "",
-            stuck and threading.current_thread() is threading.main_thread(),
-        )
 
     def _get_coordinator(self) -> PutCoordinator:
         coordinator = self._coordinator

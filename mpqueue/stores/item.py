@@ -35,6 +35,10 @@ class Delivery:
     acked: bool = False
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
+    # The thread or task that is processing the item, as `retries.owner()` describes it.
+    owner: object = None
+    in_block: bool = False  # The owner has entered the `with` block, so reads do not change it.
+    extension: bytes = b""  # The item's extension, if it has an owner.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -138,13 +142,16 @@ class StoreItem(Generic[T]):
     def _extension(self) -> bytes:
         return self._entry.extension
 
-    def _start(self) -> Entry:
+    def _start(self, entering: bool = False) -> Entry:
         """Return the stored entry, and record that the application has read the item.
 
         From now on, the delivery counts as an attempt even if the consumer is closed.
         """
-        if self._delivery is not None:
-            self._delivery.started = True
+        if (delivery := self._delivery) is not None:
+            delivery.started = True
+            if self._entry.extension and (entering or not delivery.in_block):
+                delivery.owner, delivery.in_block = retries.owner(), entering
+                delivery.extension = self._entry.extension
         return self._entry
 
     def ack(self, durable: bool = False) -> None:
@@ -221,7 +228,7 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         with self._consumer._lock:
             self._consumer._require(self)
-        self._start()
+        self._start(entering=True)
         self._cancellations, self._interrupts = task_cancellations(), interrupts()
         self._puts_started = uncommitted.puts_started()
         try:

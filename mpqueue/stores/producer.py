@@ -140,7 +140,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 retries.check_put(self, body, headers)
             if key is not None:
                 seq = self._append_keyed([(body, extension)], [checked(key)], wait)[0]
-                if delay and self._is_processing(seq):
+                if delay and self._is_processing([seq]):
                     raise retries.same_key(self.path)
                 return seq
             return self._put([(body, extension)], wait).first
@@ -219,7 +219,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
         seqs = self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
-        if delay and keys is not None and any(map(self._is_processing, cast(list[int], seqs))):
+        if delay and keys is not None and self._is_processing(cast(list[int], seqs)):
             raise retries.same_key(self.path, others_put=len(seqs) > 1)
         return seqs
 
@@ -275,11 +275,19 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _check_key(self, key: object) -> None:
         self._dedup.hashes([checked(key)], self.path)
 
-    def _is_processing(self, seq: int) -> bool:
-        """Return whether the item `seq` is in flight and the application has read it."""
-        consumer = self._own_consumer()
-        delivery = consumer and consumer._in_flight.get(seq)
-        return bool(delivery and delivery.started)
+    def _is_processing(self, seqs: list[int]) -> bool:
+        """Return whether the caller owns an item in flight that was put as one of `seqs`."""
+        if (consumer := self._own_consumer()) is None:
+            return False
+        caller, wanted = retries.caller(), set(seqs)
+        for seq, delivery in consumer._in_flight.copy().items():
+            if delivery.owner is not None and delivery.owner in caller:
+                # The key of a requeued or redriven item refers to the sequence number in its ID.
+                origin = extension.unpack(delivery.extension).get(layout.EXT_ORIGIN)
+                parts = extension.unpack_origin(origin).split(":") if origin else [""]
+                if seq in wanted or (parts[0] == self.uuid and int(parts[2]) in wanted):
+                    return True
+        return False
 
     def _append_keyed(
         self,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
+from mpqueue._core import retries
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
@@ -217,9 +218,15 @@ def run(args: argparse.Namespace) -> int:
                 if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
                 writer.put(entries)
-        except BaseException:
+        except BaseException as error:
             stored = queues.put_count(queue, writer.accepted)
             output.report(f"{count(stored, 'item', 'were')} put before stopping")
+            if isinstance(error, ValueError) and str(error).endswith(retries.ADVICE):
+                raise exit_codes.UsageError(
+                    f"{args.path}: an item was not put, because it has the deduplication key of "
+                    "the running job and would be discarded as a duplicate. To retry the job, "
+                    "exit with status 75, or put the item with a different key"
+                ) from None
             raise
         duplicates = writer.accepted - queues.put_count(queue, writer.accepted)
         if (key_from or key) and duplicates:

@@ -154,7 +154,7 @@ static PyObject *value_next(struct tasks_object *tasks, struct consumer_object *
         return NULL;
     }
     if (item && !consumer->typed) {
-        ((struct item_object *)item)->started = 1;
+        item_start((struct item_object *)item, false);
         value = Py_NewRef(((struct item_object *)item)->body);
     } else if (item && typed_decode((struct typed_object *)item) == 0) {
         value = Py_NewRef(((struct typed_object *)item)->value);

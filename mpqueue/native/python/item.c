@@ -190,8 +190,9 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = 0;
-    self->ext = self->on_drop = self->outputs = NULL;
-    self->rejected = self->started = 0;
+    self->ext = self->on_drop = self->outputs = self->owner_task = NULL;
+    self->owner_thread = 0;
+    self->rejected = self->started = self->in_block = 0;
     self->entered = (struct block_events){0};
     item_link(self);
     if (UNLIKELY(consumer->typed))
@@ -230,6 +231,7 @@ static void item_dealloc(PyObject *object)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
     Py_XDECREF(self->outputs);
+    Py_XDECREF(self->owner_task);
     Py_XDECREF(self->body);
     Py_XDECREF(self->ext);
     role_release(self->role);
@@ -315,7 +317,7 @@ static PyObject *item_set_prefetched(PyObject *object, PyObject *flag)
 static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
-    self->started = 1;
+    item_start(self, true);
     self->entered = block_events(self->role->state);
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
@@ -395,7 +397,7 @@ static PyObject *item_repr(PyObject *object)
 static PyObject *item_get_body(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    self->started = 1;
+    item_start(self, false);
     return Py_NewRef(self->body);
 }
 
@@ -449,7 +451,7 @@ static PyObject *without_id(PyObject *item, PyObject *stored)
 static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    self->started = 1;
+    item_start(self, false);
     size_t length;
     const uint8_t *key =
         self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
@@ -484,7 +486,7 @@ static PyObject *item_get_enqueued_at(PyObject *object, void *Py_UNUSED(closure)
 static PyObject *item_get_headers(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    self->started = 1;
+    item_start(self, false);
     if (!self->ext)
         return PyDict_New();
     return headers_decode((const uint8_t *)PyBytes_AsString(self->ext),
@@ -526,7 +528,7 @@ int typed_decode(struct typed_object *typed)
         return 0;
     if (!typed->decode) /* the decoder was unset or cleared by the garbage collector */
         return FAIL(PyExc_AttributeError, "this item has no decoder");
-    typed->item.started = 1;
+    item_start(&typed->item, false);
     PyObject *decode = Py_NewRef(typed->decode);
     PyObject *value = UNLOCKED(PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL));
     Py_DECREF(decode);

@@ -173,11 +173,16 @@ struct item_object {
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
      * queue and `part` argument. */
     PyObject *outputs;
+    /* For an item with a deduplication key, the owner is the code that is processing it: either a
+     * weak reference to an asyncio task, or a thread. The unused field is zero. */
+    PyObject *owner_task;
+    unsigned long owner_thread;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     struct block_events entered; /* the counts when the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
+    char in_block; /* if `ext` is set, the application has entered the `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
@@ -489,6 +494,16 @@ PyObject *retry_key_remember(struct state *state, PyObject *key, const char *pat
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put);
+/* Records the caller as the owner of an item that has an extension. Never raises. */
+void retry_owner_record(struct item_object *item, bool entering);
+
+/* Records that the application is reading the item, or entering its `with` block. */
+static inline void item_start(struct item_object *item, bool entering)
+{
+    item->started = 1;
+    if (UNLIKELY(item->ext))
+        retry_owner_record(item, entering);
+}
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
 
 /* ---- delay.c */

@@ -6,8 +6,9 @@
  * these cases:
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
- * - It has a delay, and it duplicates an item that this process is processing: one that is in
- *   flight and has been read by any thread or task, or the item of the job that the process runs.
+ * - It has a delay, and it duplicates the item of the job that this process runs, or an item in
+ *   flight that the calling thread or asyncio task owns. The owner is the thread or task that
+ *   entered the item's `with` block or, until then, the last one that read the item.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
@@ -57,24 +58,84 @@ int retry_key_refuse(struct state *state, PyObject *key, const char *path)
     return last_key(state, path) == key ? refuse(path, false) : 0;
 }
 
+static const uint8_t *extension_of(const struct item_object *item, uint16_t type, size_t *length)
+{
+    return item->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(item->ext),
+                                          (size_t)PyBytes_Size(item->ext), type, length)
+                     : NULL;
+}
+
+void retry_owner_record(struct item_object *item, bool entering)
+{
+    size_t length;
+    if ((item->in_block && !entering) || !extension_of(item, MPQ_EXT_KEY, &length))
+        return;
+    item->in_block = entering;
+    struct state *state = item->role->state;
+    const bool in_loop = may_run_loop(state);
+    PyObject *reference = NULL;
+    if (in_loop) { /* An item that a callback of the loop reads has no owner. */
+        PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
+        PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
+        reference = task && task != Py_None ? PyWeakref_NewRef(task, NULL) : NULL;
+        PyErr_Clear();
+        Py_XDECREF(task);
+        Py_XDECREF(asyncio);
+    }
+    PyObject *previous = item->owner_task;
+    item->owner_task = reference;
+    item->owner_thread = in_loop ? 0 : PyThread_get_thread_ident();
+    Py_XDECREF(previous);
+}
+
+/* Returns whether the item is unsettled, has an owner, and was put as `seq`. A requeued or redriven
+ * item has a new seq, but its deduplication key still refers to the seq in its ID. */
+static bool is_original(const struct item_object *item, uint64_t seq)
+{
+    if (item->settled || !(item->owner_task || item->owner_thread))
+        return false;
+    if (item->seq == seq || item->origin_seq == seq)
+        return true;
+    size_t length;
+    const uint8_t *origin = extension_of(item, MPQ_EXT_ORIGIN, &length);
+    if (!origin || length < 32)
+        return false;
+    uint64_t epoch, first;
+    memcpy(&epoch, origin + 16, sizeof epoch);
+    memcpy(&first, origin + 24, sizeof first);
+    return first == seq && memcmp(origin, mpq_item_uuid(item->role->handle->queue, epoch), 16) == 0;
+}
+
+/* Returns 1 if the caller owns the item that was put as `seq`, 0 if not, or -1 on error. */
+static int caller_owns(const struct handle *handle, uint64_t seq, PyObject *retries)
+{
+    const struct item_object *item = handle->items;
+    while (item && !is_original(item, seq))
+        item = item->next;
+    if (!item)
+        return 0;
+    PyObject *caller = PyObject_CallMethod(retries, "caller", NULL), *task;
+    unsigned long thread;
+    int owns = caller && PyArg_ParseTuple(caller, "kO", &thread, &task) ? 0 : -1;
+    /* Search again, because the call may have changed the list. Python shares the weak references
+     * to an object that have no callback, so they can be compared by identity. */
+    for (item = handle->items; item && owns == 0; item = item->next)
+        owns = is_original(item, seq) && (item->owner_thread == thread || item->owner_task == task);
+    Py_XDECREF(caller);
+    return owns;
+}
+
 int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put)
 {
-    bool processing = false;
-    for (const struct item_object *item = handle->items; item; item = item->next)
-        processing |= item->seq == seq && !item->settled && item->started;
-    if (!processing) {
-        PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
-        PyObject *result = module ? PyObject_CallMethod(module, "is_job", "y#K",
-                                                        (const char *)mpq_uuid(handle->queue),
-                                                        (Py_ssize_t)16, (unsigned long long)seq)
-                                  : NULL;
-        Py_XDECREF(module);
-        if (!result)
-            return -1;
-        processing = result == Py_True;
-        Py_DECREF(result);
-    }
-    return processing ? refuse(mpq_path(handle->queue), others_put) : 0;
+    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    PyObject *is_job =
+        module ? PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
+                                     (Py_ssize_t)16, (unsigned long long)seq)
+               : NULL;
+    const int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
+    Py_XDECREF(is_job);
+    Py_XDECREF(module);
+    return owns > 0 ? refuse(mpq_path(handle->queue), others_put) : owns;
 }
 
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)

@@ -12,6 +12,7 @@ import logging
 import random
 import sqlite3
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -552,3 +553,22 @@ def test_a_renamed_table_reports_each_change_once_and_in_full(
     connection.commit()
     change = {"op": "insert", "table": "sales", "row": {"n": 1, "cents": 999}}
     assert list(map(json.loads, _relayed(backend, q))) == [change] * 2
+
+
+def test_the_guide_drops_a_column_without_missing_a_change(tmp_path: Path) -> None:
+    guide = (Path(__file__).parents[3] / "docs/howto/transactions.md").read_text()
+    (script,) = (part for part in guide.split("```") if "DROP COLUMN note" in part)
+    writes = "INSERT INTO orders VALUES (2)", "UPDATE orders SET id = -id", "DELETE FROM orders"
+    with contextlib.closing(sqlite3.connect(tmp_path / "db", isolation_level=None)) as connection:
+        connection.execute("PRAGMA journal_mode=WAL")
+        connection.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, note)")
+        (outbox := Outbox(connection)).watch("orders")
+        connection.execute("INSERT INTO orders VALUES (1, 'old')")
+        connection.executescript(script.removeprefix("sql"))
+        for write in writes:
+            with pytest.raises(sqlite3.IntegrityError, match="watch"):
+                connection.execute(write)
+        outbox.watch("orders")
+        connection.execute(writes[0])
+        bodies = connection.execute("SELECT body FROM mpqueue_outbox").fetchall()
+    assert [json.loads(body)["row"] for (body,) in bodies] == [{"id": 1, "note": "old"}, {"id": 2}]

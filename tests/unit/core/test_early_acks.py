@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -59,9 +60,10 @@ def test_a_retry_is_not_discarded_as_a_duplicate(q: Any, style: str) -> None:
 
 def test_an_ordinary_duplicate_of_an_item_in_flight_succeeds(q: Any, tmp_path: Path) -> None:
     seq = q.put(b"job", key="order")
-    with q.consumer() as consumer, consumer.reserve() as item:
+    with q.consumer() as consumer, ThreadPoolExecutor(1) as producer, consumer.reserve() as item:
         assert item.key == b"order"
         assert q.put(b"job", key=b"order") == seq
+        assert producer.submit(q.put, b"job", key="order", delay=1).result() == seq
         with mpqueue.Queue(tmp_path / "next", key_window=10) as following:
             following.put(item.body, key=item.key)
     assert len(q) == 0
@@ -159,19 +161,39 @@ def test_a_delayed_batch_that_retries_the_current_item_raises(q: Any, atomic: bo
     assert len(q) == 1
 
 
-@pytest.mark.parametrize("caller", ["task", "thread"])
-def test_a_delayed_retry_raises_in_any_thread_or_task(q: Any, caller: str) -> None:
-    async def retry() -> None:
-        if caller == "task" and isinstance(q, mpqueue.Queue):
-            await AsyncQueue(q).put(b"job", key="job", delay=60)
-        elif caller == "task":
-            q.put(b"job", key="job", delay=60)
-        else:
+@pytest.mark.parametrize("how", ["put", "put_many", "to_thread"])
+def test_a_delayed_retry_raises_only_in_the_task_that_has_the_item(q: Any, how: str) -> None:
+    async def put() -> None:
+        if how == "to_thread":
             await asyncio.to_thread(q.put, b"job", key="job", delay=60)
+        elif isinstance(q, StoreQueue):
+            q.put_many([b"job"], keys=["job"], delay=60)
+        elif how == "put":
+            await AsyncQueue(q).put(b"job", key="job", delay=60)
+        else:
+            await AsyncQueue(q).put_many([b"job"], keys=["job"], delay=60)
+
+    async def process() -> None:
+        with q.consumer() as consumer, consumer.reserve():
+            await asyncio.create_task(put())
+            with pytest.raises(ValueError, match="nack"):
+                await put()
 
     q.put(b"job", key="job")
-    with q.consumer() as consumer, pytest.raises(ValueError, match="nack"), consumer.reserve():
-        asyncio.run(retry())
+    asyncio.run(process())
+
+
+@pytest.mark.parametrize("move", ["requeue", "redrive"])
+def test_a_delayed_retry_of_a_moved_item_raises(q: Any, move: str) -> None:
+    q.put(b"job", key="job")
+    with q.consumer() as consumer:
+        if move == "requeue":
+            consumer.requeue(consumer.reserve())
+        else:
+            consumer.reserve().dead_letter("failed")
+            q.dead.redrive()
+        with pytest.raises(ValueError, match="nack"), consumer.reserve():
+            q.put(b"job", key="job", delay=60)
     assert len(q) == 1
 
 

@@ -142,3 +142,14 @@ def test_an_item_is_not_dropped_as_a_duplicate_of_itself(
             error = done.stderr
         assert "duplicate of itself" in error
         assert len(queue.dead) == bool(source)
+
+
+def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:
+    with mpqueue.Queue(keyed) as q, q.consumer() as consumer:
+        q.put(b"k:1", key="k")
+        (item := consumer.reserve()).release()
+        job = {"MPQUEUE_ID": item.id}
+    done = run_cli("put", keyed, "--key-from", ":", "--delay", "1h", stdin=b"k:1\n", env=job)
+    assert done.returncode == 2
+    assert b"exit with status 75" in done.stderr
+    assert b"nack" not in done.stderr

@@ -42,12 +42,24 @@ def block(directory: str, name: str, subprocess_too: bool = False) -> None:
 
 
 def put_follow_up(directory: str, name: str, how: str = "sync") -> None:
+    from concurrent.futures import ThreadPoolExecutor
+
+    from mpqueue._util import log
     from mpqueue.aio import AsyncQueue
 
     stdlib_compat.STALL_WARN_SECONDS = 0
-    with mpqueue.Queue(Path(directory, "spool")) as queue:
+    with mpqueue.Queue(Path(directory, "spool")) as queue, ThreadPoolExecutor(1) as threads:
         value = [directory, f"1{name}", "ok"]
-        queue.put(value) if how == "sync" else asyncio.run(AsyncQueue(queue).put(value))
+        if how == "sync":
+            queue.put(value)
+            return
+        # Make space when the warning is logged.
+        stdlib_compat.PUT_WARN_SECONDS = 0
+        log.warn = lambda *_: queue.set_options(capacity=9)  # type: ignore[assignment]
+        if how == "thread":
+            threads.submit(queue.put, value).result()
+        else:
+            asyncio.run(AsyncQueue(queue).put(value))
 
 
 def fail(directory: str, name: str) -> None:

@@ -233,10 +233,16 @@ def test_the_pool_works_without_memfd_create(rig: Rig, monkeypatch: pytest.Monke
     assert rig.attempts() == {0: [1]}
 
 
-@pytest.mark.parametrize("how", ["sync", "async"])
-def test_one_put_raises_if_every_job_waits_for_space(rig: Rig, how: str) -> None:
+@pytest.mark.parametrize("how", ["thread", "async"])
+def test_a_put_warns_if_its_job_might_continue(rig: Rig, how: str) -> None:
+    rig.q.set_options(capacity=1)
+    rig.put("put", argument=how)
+    assert rig.run(max_attempts=1) == mpqueue.Summary(done=2)
+
+
+def test_one_put_raises_if_every_job_waits_for_space(rig: Rig) -> None:
     rig.q.set_options(capacity=2)
-    rig.put("put", "put", argument=how)
+    rig.put("put", "put")
     assert rig.run(max_attempts=1) == mpqueue.Summary(done=2, failed=1, dead_lettered=1)
     (letter,) = rig.q.dead
     assert "every running job of its worker pool is waiting" in letter.reason

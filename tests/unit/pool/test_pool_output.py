@@ -1,13 +1,16 @@
 """The output of an acked job does not stay in the buffers of a worker."""
 
+import asyncio
 import atexit
 import gzip
+import io
 import os
 import resource
 import shelve
 import subprocess
 import sys
 import tarfile
+import threading
 import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -88,6 +91,11 @@ kept: list[Any] = []
 FORK = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
+class Batcher:
+    def __del__(self) -> None:
+        kept[1].write(b"rows")
+
+
 def work(q: mpqueue.Queue, handler: Any, jobs: int = 1, **options: Any) -> mpqueue.Summary:
     q.put_many([b"%d" % number for number in range(jobs)])
     options = {"processes": 1, "start_method": "fork", "max_attempts": 1, **options}
@@ -119,6 +127,7 @@ def test_exit_functions_and_subprocesses_get_the_grace_period(
         (lambda _: atexit.register(int, "x"), None, "raised ValueError"),
         (lambda _: atexit.register(os._exit, 3), None, "exit status 3"),
         (lambda _: kept.append(gzip.open("/dev/full", "wb")), None, "No space"),
+        (lambda _: kept.append(Batcher()), None, "finalizer of Batcher raised IndexError"),
     ],
 )
 def test_an_unclean_exit_is_not_a_success(
@@ -256,3 +265,49 @@ def test_a_job_that_puts_its_own_key_with_a_delay_fails(open_queue: OpenQueue) -
     q.put_many([b"a", b"b"], keys=["a", "b"])
     summary = work(q, lambda _: q.put(b"a", key="a", delay=60), 0)
     assert (summary.done, [letter.body for letter in q.dead]) == (1, [b"a"])
+
+
+@FORK
+def test_a_finalizer_can_write_to_a_global_file(open_queue: OpenQueue, tmp_path: Path) -> None:
+    def handle(value: bytes) -> None:
+        kept.extend([Batcher(), gzip.open(tmp_path / "out.gz", "wb")])
+
+    assert work(open_queue(), handle).exit_code == 0
+    assert gzip.decompress((tmp_path / "out.gz").read_bytes()) == b"rows"
+
+
+@FORK
+def test_harmless_finalizers_do_not_make_an_exit_unclean(open_queue: OpenQueue) -> None:
+    def handle(value: bytes) -> None:
+        def ticks() -> Any:
+            running.set()
+            yield threading.Event().wait()
+
+        running = threading.Event()
+        sys.unraisablehook = lambda _: os._exit(3)
+        threading.Thread(target=next, args=[ticks()], daemon=True).start()
+        running.wait()
+        kept.append(asyncio.run(asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)))
+
+    assert work(open_queue(), handle).exit_code == 0
+
+
+@FORK
+@pytest.mark.parametrize("text", [False, True])
+def test_a_job_can_write_to_an_inherited_pipe(open_queue: OpenQueue, text: bool) -> None:
+    reading, writing = os.pipe()
+    with open(writing, "w" if text else "wb") as pipe:
+        pipe.write("header" if text else b"header")
+        summary = work(open_queue(), lambda job: pipe.write(job.decode() if text else job), 2)
+    with open(reading, "rb") as received:
+        assert (summary.exit_code, received.read()) == (0, b"header01")
+
+
+@FORK
+def test_a_job_cannot_write_to_a_buffer_of_an_inherited_compressor(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    with io.BufferedWriter(gzip.open(tmp_path / "out.gz", "wb")) as out:
+        out.write(b"supervisor")
+        assert work(open_queue(), lambda job: out.write(job)).dead_lettered == 1
+    assert gzip.decompress((tmp_path / "out.gz").read_bytes()) == b"supervisor"
