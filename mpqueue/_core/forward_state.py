@@ -38,6 +38,7 @@ from typing import Any
 from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
+from mpqueue.exceptions import MpqueueError
 from mpqueue.reader.forward_file import (
     NAME,
     PROGRESS_NAME,
@@ -86,6 +87,7 @@ class StateFile:
     def __init__(self, queue: Queue[Any], name: str = NAME) -> None:
         """Open the file `name` in the queue directory, creating it if necessary."""
         self.name = name
+        self._queue = queue
         found = read(queue.path, queue._files_uuid, name)
         state = found or State(queue._files_uuid)
         self._directory = Path(queue.path)
@@ -98,6 +100,9 @@ class StateFile:
             # The new file starts its totals at 0, so the larger totals in `progress` would wrongly
             # look newer. Delete that file.
             (self._directory / PROGRESS_NAME).unlink(missing_ok=True)
+        # The counter can be lower than the saved value after a power cut, or in a backup.
+        events = queue.stats().loss_events
+        state = state._replace(events=min(state.events, events) if state.sink else events)
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))
@@ -154,7 +159,11 @@ class StateFile:
         old = self.state
         self.state = State(
             old.queue, sent=old.sent, lost=old.lost, unreported=old.unreported, running=0
-        )
+        )._replace(events=old.events)
+
+    def unreported_events(self) -> int:
+        """Return how often the queue has skipped corrupt data since a forwarder reported that."""
+        return self._queue.stats().loss_events - self.state.events
 
     def save(self, state: State) -> None:
         """Write `state` and the pending ledger changes to the file.
@@ -259,14 +268,18 @@ class StateFile:
 
         Args:
             reported: Whether the caller tells the user about the lost records that are counted in
-                `state.unreported`. If so, that count is reset to 0.
+                `state.unreported`. If so, that count and `unreported_events()` are reset to 0.
         """
         with contextlib.suppress(OSError):
             if self._behind and not self._pending:
                 self._rewrite()
             if self._saved is not None:
-                unreported = 0 if reported else self._saved.unreported
-                self._commit(self._saved._replace(running=0, unreported=unreported))
+                state = self._saved._replace(running=0)
+                if reported:
+                    state = state._replace(unreported=0)
+                    with contextlib.suppress(MpqueueError):
+                        state = state._replace(events=self._queue.stats().loss_events)
+                self._commit(state)
                 self.sync()
         self._file.close()
         if self._progress is not None:

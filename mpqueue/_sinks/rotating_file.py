@@ -14,6 +14,9 @@ I2  Redelivered items up to P are already in the files, and are acked without be
 I3  F is rotated only when S is the full size of F, so an interrupted batch is always in one file.
 I4  F.mark has two checksummed slots, which batches use alternately. A batch writes the same slot in
     steps 1 and 3. If that write is torn, the other slot still covers every acked item.
+I5  Entries are committed only if F still names the file after they were appended. Otherwise another
+    program has rotated the file, and may already have read it to the end in order to compress it.
+    Nothing can rule that out, so the entries are written again to the new F.
 
 Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
 renames F to F.1. N never exceeds `backups`, so the oldest file is overwritten at that limit. An
@@ -273,7 +276,7 @@ class RotatingFile:
         A partly written entry is completed, and the checkpoint is advanced past the skipped
         entries. Bytes that match no entry are kept and cause a warning.
         """
-        matched = bytearray()
+        matched, everything = bytearray(), entries.copy()
         present, last = 0, self._position
         while entries:
             position, data = entries[0]
@@ -286,6 +289,9 @@ class RotatingFile:
         if matched:
             self._overwrite(bytes(matched[:present]))
             self._write_all(bytes(matched[present:]))
+            if self._missed_rotation():
+                self._resuming = False
+                return everything
             self._flush(self._fd)
             self._commit(bytes(matched), last)
         unmatched = os.fstat(self._fd).st_size - self._size
@@ -315,9 +321,20 @@ class RotatingFile:
         if not lines:
             return
         data = b"".join(lines)
+        while not self._try_append(data):
+            before = self._position
+            self._follow()
+            self._require_position(before)
+        self._commit(data, last)
+
+    def _try_append(self, data: bytes) -> bool:
+        """Append and flush `data`, and return whether it may be committed (I5)."""
         self._write_checkpoint(intent=True)
         try:
             self._write_all(data)
+            # Check before the slow flush, because a rotation after this point includes the data.
+            if self._missed_rotation():
+                return False
             self._flush(self._fd)
         except OSError as error:
             self._resuming = True
@@ -327,7 +344,13 @@ class RotatingFile:
                 if found and data.startswith(found):
                     os.ftruncate(self._fd, self._size)
             raise OSError(error.errno, error.strerror, self.path) from error
-        self._commit(data, last)
+        return True
+
+    def _missed_rotation(self) -> bool:
+        """Return whether the file was rotated before the last batch was committed, and warn."""
+        if rotated := not self._is_current_file():
+            self._warn(f"{self.path}: the file was rotated during a batch, which may appear twice")
+        return rotated
 
     def _commit(self, data: bytes, last: Position) -> None:
         self._size += len(data)

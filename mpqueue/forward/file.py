@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -50,7 +50,7 @@ class LinesFile:
         self._allow_weak = options.allow_weak
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
-        self._acked: str | None = None
+        self._acked: Callable[[], str | None]
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -110,13 +110,13 @@ class LinesFile:
         return self._file
 
     def _must_resend(self) -> bool:
-        if self._acked is None:
+        if (choice := self._acked()) is None:
             raise SinkRefused(
                 "the file was emptied and no readable copy is next to it, so unread lines may have "
                 "been lost. Pass --acked resend to send the acked items again, or --acked skip if "
                 "all lines were saved. To avoid this, rotate the file by renaming it"
             )
-        return self._acked == "resend"
+        return choice == "resend"
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""

@@ -63,7 +63,8 @@ class Forwarder:
             tell whether the sink has lost them. This happens if the sink has a new address or name
             and no items from this queue, if the queue has no record of what was sent, or if the
             sink's storage has changed and items are gone. "resend" treats the items as lost by the
-            sink, "skip" sends only queued items, and None raises `SinkRefused`.
+            sink, "skip" sends only queued items, and None raises `SinkRefused`. The choice expires
+            when `run()` has connected once.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -92,13 +93,15 @@ class Forwarder:
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
-    """The number of times that corrupt data in the queue was skipped."""
+    """The number of times that corrupt data in the queue was skipped. Like `lost`, it includes the
+    events since the first run that no forwarder has reported."""
 
     # If run() ends with one of these exceptions, its caller still reports `lost` to the user. After
     # other exceptions except SinkLost, the count stays in the state file for the next run to
     # report.
     _reported_after: tuple[type[BaseException], ...] = ()
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
+    _reported_events = 0  # Likewise for `loss_events`.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
     _offset_is_exact = True  # Whether the sink offset is never lower than the sink's last record.
 
@@ -196,12 +199,18 @@ class Forwarder:
                         f"{self._sink.name}: the previous forwarder failed or was killed after it "
                         f"found that the sink had lost up to {records}"
                     )
+                if events := file.unreported_events():
+                    self._warn(
+                        f"{self._queue.path}: corrupt items were skipped {count(events, 'time')} "
+                        "before this run, and were not forwarded"
+                    )
                 reconciler = self._reconciler(file)
                 while True:
                     try:
-                        self._connect(reconciler, file, lost_before)
-                        sequencer.resume_after(offset_of(ledger.sink))
-                        self._pump(feed, reconciler, once, heartbeat, interval)
+                        with reconciler.remembering_discards():
+                            self._connect(reconciler, file, lost_before)
+                            sequencer.resume_after(offset_of(ledger.sink))
+                            self._pump(feed, reconciler, once, heartbeat, interval)
                         reported = True
                         return
                     except SinkUnavailable as error:
@@ -215,8 +224,10 @@ class Forwarder:
             finally:
                 self._sink.close()
                 self.lost = lost_before + file.state.unreported
+                with suppress(MpqueueError):
+                    self.loss_events = self._reported_events + file.unreported_events()
                 if reported:
-                    self._reported_lost = self.lost
+                    self._reported_lost, self._reported_events = self.lost, self.loss_events
                 file.close(reported=reported)
                 feed.release()
                 # Take the count from the queue, to include the items that the queue itself
@@ -241,7 +252,8 @@ class Forwarder:
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
                 reconciler = self._reconciler(file)
-            found = reconciler.probe()
+                with reconciler.remembering_discards():
+                    found = reconciler.probe()
             self.missing = reconciler.count_missing(found)
             return found.last
 
@@ -257,9 +269,17 @@ class Forwarder:
             file,
             name=self._name,
             strict=self._strict,
-            acked=self._acked,
+            acked=self._use_choice,
             warn=warn,
         )
+
+    def _use_choice(self) -> str | None:
+        if self._acked is not None:
+            self._warn(
+                f"{self._sink.name}: cannot tell whether the sink has all acked items, so "
+                f"--acked {self._acked} applies"
+            )
+        return self._acked
 
     def _pump(
         self,
@@ -380,7 +400,7 @@ class Forwarder:
         resent, unreported = self.resent, file.state.unreported
         try:
             reconciler.connect()
-            self._reached = True
+            self._reached, self._acked = True, None  # A later doubt needs a new choice.
             if not self._writes_failing:
                 self._note_success()
             for batch in _batches(self._missing(reconciler), self._batch, self._batch_bytes):

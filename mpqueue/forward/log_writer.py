@@ -132,7 +132,7 @@ class LogWriter(Forwarder):
     def __init__(
         self, queue: Queue[Any], file: LogFile, line: Callable[[Any], bytes], **options: Any
     ) -> None:
-        super().__init__(queue, file, linger=0, acked="skip", **options)
+        super().__init__(queue, file, linger=0, **options)
         self._file = file
         self._line = line
         self._records = _Lines(self._offsets, line)
@@ -155,6 +155,9 @@ class LogWriter(Forwarder):
         # Set `undecodable` if this run may have dead-lettered items that an earlier run failed to
         # decode. This run does not try to decode those items again, so _reject() does not set it.
         self.undecodable |= bool(self.dead and self._state.state.rejected)
+
+    def _use_choice(self) -> str:
+        return "skip"
 
     def _open_state(self) -> StateFile:
         self._state = StateFile(self._queue, LOGD_NAME)

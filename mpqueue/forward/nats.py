@@ -25,8 +25,9 @@ import contextlib
 import json
 import re
 import threading
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
+from functools import partial
 from typing import Any, TypeVar
 
 from nats import errors
@@ -51,11 +52,23 @@ from mpqueue.forward.nats_receipt import (
     hash_created,
     hash_offset,
     hash_servers,
+    without_survivor,
 )
-from mpqueue.forward.nats_retention import discarding_limit, find_consumers
+from mpqueue.forward.nats_retention import (
+    discarding_limit,
+    find_consumers,
+    has_capacity,
+    message_size,
+)
 from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    RecordRefused,
+    SinkDiscards,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+)
 from mpqueue.forward.url import combine, redacted, servers
 
 T = TypeVar("T")
@@ -67,7 +80,6 @@ AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
 _DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
-_OVERHEAD = 512
 _HEADERS_MAX = 65_535
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
@@ -114,7 +126,7 @@ class NatsSubject:
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = _NO_OFFSET
         self._trusts_removals = False  # Whether allow_weak exempts the stream from restart checks.
-        self._acked: str | None = None
+        self._acked: Callable[[], str | None]
         # The stream's permanent consumers at the last check. The set is empty if allow_weak is set,
         # or if the stream does not have interest retention.
         self._consumers: set[tuple[str, str]] = set()
@@ -285,10 +297,13 @@ class NatsSubject:
                 "file storage, or pass --allow-weak"
             )
         if (limit := discarding_limit(config)) and not self._options.allow_weak:
-            raise SinkRefused(
+            await self._running.await_all()
+            refusal = SinkDiscards(
                 f"the stream {self._stream} discards unread messages when it reaches {limit}; "
                 "remove the limit, make a size limit discard new messages, or pass --allow-weak"
             )
+            refusal.distrust = partial(without_survivor, self._running.ids)
+            raise refusal
         # Refuse a stream with one replica in a cluster. The client may be connected to another
         # server, so it would not notice a restart of the server that stores the stream.
         if config.num_replicas == 1 and self._clustered and not self._options.allow_weak:
@@ -305,7 +320,7 @@ class NatsSubject:
             )
         if not self._options.allow_weak:
             self._running.check_answered()
-        self._trusts_removals = self._options.allow_weak and bool(self._readers_remove or limit)
+        self._trusts_removals = self._options.allow_weak and self._readers_remove
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
@@ -383,7 +398,9 @@ class NatsSubject:
     def _may_have_lost(self, saved: Receipt) -> bool:
         """Return whether a missing confirmed message must not be assumed to have been removed."""
         drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
-        restarted = bool(saved.servers) and not saved.has_survivor(self._running.ids)
+        # A negative receipt without servers means that this stream's own receipt is unknown.
+        checked = bool(saved.servers) or self.receipt < 0
+        restarted = checked and not saved.has_survivor(self._running.ids)
         return restarted and not (drained or self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
@@ -575,16 +592,17 @@ class NatsSubject:
 
         Raise SinkRefused if the operator must decide.
         """
-        if self._acked is None:
-            event = "was restarted or rolled back" + ", or has a new leader" * self._clustered
+        if (choice := self._acked()) is None:
+            event = "was restarted or rolled back" + ", has a new leader" * self._clustered
             raise SinkRefused(
-                f"the stream {self._stream} {event}, and messages on {self._subject} may have "
+                f"the stream {self._stream} {event}, had a limit that discards messages, or was "
+                f"not the last sink in use. Messages on {self._subject} may have "
                 "disappeared since the last check, so they were either removed by a reader or "
                 "lost; nothing was sent or acked. Pass --acked skip if the server kept its data, "
                 "or --acked resend to send the acked items again and count those that are no "
                 "longer stored as lost"
             )
-        return self._acked == "resend"
+        return choice == "resend"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
         """Read the subject's newest messages, in growing ranges that go back from `last`.
@@ -671,7 +689,7 @@ class NatsSubject:
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
-        if not self._has_capacity(batch):
+        if not has_capacity(self._config, self._state, batch):
             batch = batch[:1]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
@@ -747,7 +765,7 @@ class NatsSubject:
         """
         limit, bound = self._size_max
         for number, record in enumerate(batch):
-            size = _size(record)
+            size = message_size(record)
             if size > limit:
                 reason = f"{len(record.body)} bytes and headers exceed {bound}, {limit}"
             elif size - len(record.body) > _HEADERS_MAX:
@@ -759,24 +777,6 @@ class NatsSubject:
             raise RecordRefused(reason)
         return batch
 
-    def _has_capacity(self, batch: Sequence[Record]) -> bool:
-        """Return whether the batch fits in the stream with a wide margin for other publishers.
-
-        The result is always True unless the stream rejects new messages at a size or count limit.
-        """
-        config, state = self._config, self._state
-        bounded = (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
-        if not bounded or config.discard != api.DiscardPolicy.NEW:
-            return True
-        size = sum(map(_size, batch))
-        return all(
-            (limit or -1) <= 0 or now + 4 * more < limit
-            for now, more, limit in (
-                (state.bytes, size, config.max_bytes),
-                (state.messages, len(batch), config.max_msgs),
-            )
-        )
-
     async def _note_ack(self, message: Any) -> None:
         batch_id, number = map(int, message.subject.split(".")[-2:])
         if batch_id != self._batch_id:
@@ -787,12 +787,6 @@ class NatsSubject:
             self._acks[number] = json.loads(message.data)
         if len(self._acks) == self._wanted:
             self._answered.set()
-
-
-def _size(record: Record) -> int:
-    """Return an upper bound on the size of the record's message, in bytes."""
-    headers = len(json.dumps(dict(record.headers))) if record.headers else 0
-    return len(record.body) + headers + _OVERHEAD
 
 
 make = NatsSubject

@@ -13,6 +13,9 @@ choose whether to resend.
 - `removed` shows that no message has disappeared from the stream since then.
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
+The same evidence is required after the sink has refused a limit that discards messages, and if the
+receipt was replaced while the queue was forwarded to another sink.
+
 After a power cut on the queue's machine, the receipt can be older than the confirmed message. That
 only moves the last check back in time. `drained` names an offset, so it does not cover later ones.
 
@@ -84,6 +87,15 @@ class Receipt(NamedTuple):
             rest, value = divmod(rest, 1 << width)
             fields.append(value)
         return cls(*fields)
+
+
+def without_survivor(ids: Iterable[str], receipt: int) -> int:
+    """Return a receipt that reads as if the servers with these ids had restarted since."""
+    saved = Receipt.unpack(receipt)
+    if not saved.has_survivor(ids):
+        return receipt
+    changed = saved._replace(servers=1).pack()  # 0 would disable the check.
+    return ~changed if receipt < 0 else changed
 
 
 def hash_created(text: str) -> int:

@@ -1,12 +1,17 @@
-"""Find out whether a NATS stream would discard messages that nobody has read."""
+"""Find out whether a NATS stream would discard unread messages or reject new ones."""
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from nats.js import api
+
+from mpqueue.forward.record import Record
+
+_OVERHEAD = 512
 
 
 async def find_consumers(
@@ -41,6 +46,30 @@ def discarding_limit(config: api.StreamConfig) -> str | None:
         if (getattr(config, name) or -1) > 0:
             return f"{name}={getattr(config, name)}"
     return None
+
+
+def has_capacity(config: api.StreamConfig, state: api.StreamState, batch: Sequence[Record]) -> bool:
+    """Return whether the batch fits in the stream with a wide margin for other publishers.
+
+    The result is always True unless the stream rejects new messages at a size or count limit.
+    """
+    bounded = (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
+    if not bounded or config.discard != api.DiscardPolicy.NEW:
+        return True
+    size = sum(map(message_size, batch))
+    return all(
+        not limit or limit < 0 or now + 4 * more < limit
+        for now, more, limit in (
+            (state.bytes, size, config.max_bytes),
+            (state.messages, len(batch), config.max_msgs),
+        )
+    )
+
+
+def message_size(record: Record) -> int:
+    """Return an upper bound on the size of the record's message, in bytes."""
+    headers = len(json.dumps(dict(record.headers))) if record.headers else 0
+    return len(record.body) + headers + _OVERHEAD
 
 
 def _matches(pattern: str, subject: str) -> bool:

@@ -192,7 +192,7 @@ class PostgresTables:
         self.unverified: list[str] = []
         self._cluster = ""  # The system identifier, or "" if this user cannot read it.
         self._location = b""  # The value of _LOCATION at the last check.
-        self._acked: str | None = None
+        self._acked: Callable[[], str | None]
         self._plain = False  # Whether _PLAIN was true at the last check.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
 
@@ -292,13 +292,13 @@ class PostgresTables:
         return _LOCATION % (_PLAIN_FILE if self._plain else _FILES)
 
     def _must_resend(self) -> bool:
-        if self._acked is None:
+        if (choice := self._acked()) is None:
             raise SinkRefused(
                 "mpq_message may have been replaced, truncated or rewritten, and this queue's last "
                 "row does not show that it is intact, so unread rows may have been lost. Pass "
                 "--acked resend to send the acked items again, or --acked skip if no row was lost"
             )
-        return self._acked == "resend"
+        return choice == "resend"
 
     def _claim(self, source: Source) -> uuid.UUID:
         """Find or create the mpq_source row for this queue and name, and return its key."""

@@ -24,6 +24,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
@@ -48,7 +49,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import Sink, SinkLost, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import Sink, SinkDiscards, SinkLost, SinkRefused, SinkUnavailable
 from mpqueue.reader.forward_file import State
 
 _LOOKAHEAD = 1 << 16
@@ -109,7 +110,7 @@ class Reconciler:
         *,
         name: str | None,
         strict: bool,
-        acked: str | None,
+        acked: Callable[[], str | None],
         warn: Callable[[str], object],
     ) -> None:
         self._queue = queue
@@ -167,7 +168,7 @@ class Reconciler:
         if last is not None:
             explained = self._explains(last, state)
             self._validate(last, explained)
-            if has_sent and not explained and self._acked != "skip":
+            if has_sent and not explained and self._acked() != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.
                 raise SinkRefused(
@@ -183,15 +184,15 @@ class Reconciler:
                 bases, gaps = check_bases(_without_skips(saved), offset_under)
                 last = self._open(self._queue.uuid, own)
         unrecorded = 0
-        if not self._file.state.sink and self._acked != "skip":
+        if not self._file.state.sink:
             resolved = history.newest_resolved(self._queue)
             if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
-                self._require_choice(
+                choice = self._require_choice(
                     "the queue has acked items that the sink lacks, and no record of whether they "
                     "were forwarded (this is the first run, or the `forward` file was deleted or "
                     "is corrupt)"
                 )
-                unrecorded = resolved
+                unrecorded = resolved if choice == "resend" else 0
         bases = tuple(verified.get(base, base) for base in bases)
         return Probe(state, bases, last, gaps, unrecorded)
 
@@ -219,23 +220,24 @@ class Reconciler:
 
         # The address or the name has changed. Forget any choice to skip acked items, because it
         # applied only to the previous destination. Keep the receipts: the new address may lead to
-        # the same sink, which needs them to detect lost records.
+        # the same sink, which needs them to detect lost records. Without a receipt, the sink
+        # cannot show that it has kept its records, so invalidate an empty one.
         sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
         found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
         *inherited, own = (
             each
-            if before.name == name and stored >= each.position
+            if before.name == name and stored >= each.position and each.receipt
             else each._replace(receipt=invalidated(each.receipt))
             for each, stored in zip(sources, found, strict=True)
         )
         state, bases = state._replace(receipt=own.receipt), tuple(inherited)
         if any(found):
             return state, bases
-        self._require_choice(
+        choice = self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
         )
-        if self._acked == "resend":
+        if choice == "resend":
             return state, ()
         skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
@@ -246,13 +248,14 @@ class Reconciler:
         # needed again if the queue is later forwarded to its previous sink.
         return state, (*(base for base in bases if base.position <= skipped), Base(skipped))
 
-    def _require_choice(self, problem: str) -> None:
-        if self._acked is None:
+    def _require_choice(self, problem: str) -> str:
+        if (choice := self._acked()) is None:
             raise SinkRefused(
                 f"{self._queue.path}: {problem}; nothing was sent or acked. Pass --acked resend to "
                 "send the acked items again and count those that are no longer stored as lost, or "
                 "--acked skip to send only the queued items"
             )
+        return choice
 
     def count_missing(self, found: Probe) -> int:
         """Return an upper bound on the number of acked items that a probed sink lacks."""
@@ -327,6 +330,21 @@ class Reconciler:
         receipt = getattr(self._sink, "receipt", 0)
         if receipt and receipt != file.state.receipt:
             file.save(file.state._replace(receipt=receipt))
+
+    @contextmanager
+    def remembering_discards(self) -> Iterator[None]:
+        """Update the saved receipts if the block raises SinkDiscards."""
+        try:
+            yield
+        except SinkDiscards as error:
+            file, distrust = self._file, error.distrust
+            bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
+            state = file.state._replace(receipt=distrust(file.state.receipt))
+            if (bases, state) != (file.bases, file.state):
+                file.rebase(bases)
+                file.save(state)
+                file.sync()
+            raise
 
     def sync(self) -> None:
         """Make the saved confirmations durable."""

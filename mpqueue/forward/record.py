@@ -6,7 +6,7 @@ An item that was moved or restored from a backup keeps its original id. That id 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import repeat
 from operator import attrgetter
 from types import MappingProxyType
@@ -58,9 +58,10 @@ class Source(NamedTuple):
     """Whether the name has changed. Records sent under the previous name must then be ignored."""
     decrypted_from: str = ""
     """The queue's codec, such as "json+aes", if the bodies have been decrypted, or else ""."""
-    acked: str | None = None
-    """The operator's choice if the sink cannot tell whether it has lost the confirmed record:
-    "resend" to treat it as lost, "skip" to treat it as delivered, or None to refuse."""
+    acked: Callable[[], str | None] = lambda: None
+    """A function to call if the sink cannot tell whether it has lost the confirmed record. It
+    returns the operator's choice: "resend" to treat the record as lost, "skip" to treat it as
+    delivered, or None to refuse. The result applies only to this occasion."""
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from redis import exceptions as errors
@@ -79,7 +80,8 @@ class RedisStream:
         self._key = f"mpq:{source.name}:{source.uuid}"
         try:
             self._client = self._primary.connect(self._key)
-            self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
+            with suppress(errors.ResponseError):  # The name is optional, and may be denied.
+                self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             self._check_settings()
             self._check_stream()
             self._script = self._client.script_load(_ADD).encode()

@@ -57,6 +57,16 @@ class SinkRefused(SinkError):
     """The sink is misconfigured or does not match the queue. Retrying will not help."""
 
 
+class SinkDiscards(SinkRefused):
+    """A setting of the sink may have discarded confirmed records.
+
+    The setting can be gone by the next run, so the forwarder applies `distrust` to its saved
+    receipts. The results tell the sink not to assume that readers removed missing records.
+    """
+
+    distrust: Callable[[int], int]
+
+
 class SinkLost(SinkError):
     """The sink has lost confirmed records that cannot be resent. Raised only with `strict`."""
 

@@ -25,6 +25,7 @@ PROGRESS_NAME = "progress"
 UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
+_OFFERED = ("offered_epoch", "offered_seq", "offered_time")
 
 _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
 _LEDGER_LOST = {
@@ -60,6 +61,8 @@ class State(NamedTuple):
             -1 if some changes were never written, and -2 if the journal is older than the header.
             Any other value is the epoch in which changes were written but not synced.
         size: The length of the journal in bytes.
+        events: The queue's `loss_events` counter when a forwarder last reported it on exit, or
+            before the first run.
     """
 
     queue: str
@@ -79,16 +82,22 @@ class State(NamedTuple):
     origin: int = 0
     running: int = UNSAVED
     size: int = 0
+    events: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
 
-        The header must fit in one disk sector. To save space, `since` is omitted if it is 0, and a
-        long receipt is written in base64.
+        The header must fit in one disk sector. To save space, `since` and `events` are omitted if
+        they are 0, and a long receipt is written in base64. `events` fits only if the `offered_`
+        fields are combined into one list.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
+        if self.events:
+            fields["offered"] = [fields.pop(name) for name in _OFFERED]
+        else:
+            del fields["events"]
         if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
             value = max(self.receipt, ~self.receipt)
             digits = base64.b64encode(value.to_bytes((value.bit_length() + 7) // 8, "big"))
@@ -107,6 +116,7 @@ class State(NamedTuple):
 
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
+    fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
         value = int.from_bytes(base64.b64decode(receipt[1:]), "big")
         receipt = ~value if receipt[0] == "~" else value

@@ -162,7 +162,8 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         forwarder.run(once=once, heartbeat=alive, interval=notifier.interval)
         failed = False
     except exit_codes.Terminated:
-        if once and not forwarder.lost:  # Status 0 must mean that every ready item was sent.
+        # Status 0 must mean that every ready item was sent.
+        if once and not (forwarder.lost or forwarder.loss_events):
             raise
         failed, stopped = False, True
     finally:

@@ -102,7 +102,7 @@ def run(args: argparse.Namespace) -> int:
         except exit_codes.Terminated:
             # If items were lost, report that instead of exiting with status 143 (SIGTERM), which a
             # service manager treats as a success.
-            if not writer.lost:
+            if not (writer.lost or writer.loss_events):
                 raise
     if writer.loss_events or writer.lost:
         return exit_codes.CORRUPT

@@ -6,6 +6,7 @@ through its exit status.
 
 from __future__ import annotations
 
+import errno
 import gzip
 import itertools
 import json
@@ -16,6 +17,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -24,6 +26,7 @@ from conftest import OpenQueue
 from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, forwarder, open_sink
+from mpqueue.forward.feed import Feed
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -395,3 +398,49 @@ def test_a_rotated_copy_is_flushed(
     monkeypatch.setattr(os, "fdatasync", lambda fd: flushed.add(os.fstat(fd).st_ino))
     forward_once(f"file:{out}")
     assert copy.stat().st_ino in flushed
+
+
+@pytest.mark.parametrize("choice", ["skip", "resend"])
+def test_a_choice_applies_only_to_the_first_connection(
+    open_queue: OpenQueue, tmp_path: Path, choice: str
+) -> None:
+    def empty_the_file() -> None:
+        if running.sent == 1 and not len(q):
+            (tmp_path / "out").write_bytes(b"")
+            q.put(b"2")
+
+    q, warnings = open_queue(), []
+    q.put_many([b"0", b"1"])
+    with q.consumer() as consumer:
+        consumer.reserve().ack()
+    sink = open_sink(f"file:{tmp_path}/out")
+    running = Forwarder(q, sink, acked=choice, on_warning=warnings.append)
+    with pytest.raises(SinkRefused, match="was emptied"):
+        running.run(once=True, heartbeat=empty_the_file)
+    assert sum(f"--acked {choice} applies" in text for text in warnings) == 1
+    with pytest.raises(SinkRefused, match="was emptied"):
+        running.run(once=True)
+
+
+@pytest.mark.parametrize("command", ["forward", "logd"])
+def test_corruption_is_reported_by_the_next_run_if_a_run_fails(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, command: str
+) -> None:
+    q, out = open_queue(), tmp_path / "out"
+    q.put_many([b"first", b"corrupt item", b"last"], atomic=False)
+    for path in filter(Path.is_file, spool.rglob("*")):
+        with path.open("r+b") as file:
+            if (at := file.read(1 << 16).find(b"corrupt item")) >= 0:
+                os.pwrite(file.fileno(), b"rot", at)
+    options = [f"file:{out}", "--once"] if command == "forward" else ["--file", str(out)]
+    arguments = [command, str(spool), *options, *["--until-empty"] * (command == "logd")]
+    with mock.patch.object(Forwarder, "_pump", side_effect=skip_and_fail):
+        assert main(arguments) == 74
+    assert [main(arguments), main(arguments)] == [5, 0]
+
+
+def skip_and_fail(feed: Feed, *_: object) -> None:
+    with pytest.raises(mpqueue.Corrupt):
+        while batch := feed.take(0, 0):
+            feed.consumer.ack_many(batch.items)
+    raise OSError(errno.EIO, "failed")

@@ -731,3 +731,46 @@ def test_a_user_who_cannot_identify_the_replicas_is_refused(
         url = server.url.replace("//", "//me:x@")
         assert "$SYS.REQ.ACCOUNT.PING.STATZ" in forward_once(url, "--create", code=7)
         assert "1 sent" in forward_once(url, "--allow-weak")
+
+
+@pytest.mark.parametrize("gone", [[], [1]], ids=["intact", "damaged"])
+@pytest.mark.parametrize("cover", ["other sink", "max_age"])
+def test_neither_another_sink_nor_an_accepted_limit_hides_a_loss_at_a_restart(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    cover: str,
+    gone: list[int],
+) -> None:
+    flags = ["--allow-weak"] * (cover == "max_age")
+    create_stream(nats, max_age=86400 if flags else 0)
+    open_queue().put_many(FIVE)
+    forward_once(nats.url, *flags)
+    if cover == "other sink":
+        forward_once(f"file:{tmp_path}/fallback", "--acked", "skip")
+    restart_without(nats, *gone)
+    if gone:
+        assert "--acked resend" in forward_once(nats.url, *flags, code=7)
+        flags.append("--acked=resend")
+    assert " 0 lost" in forward_once(nats.url, *flags)
+    assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.mark.parametrize("mode", ["--once", "--check"])
+@pytest.mark.parametrize("limit", [2, 5], ids=["exceeded", "not exceeded"])
+def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_removal(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, limit: int, mode: str
+) -> None:
+    create_stream(nats)
+    q = open_queue()
+    q.put_many(FIVE)
+    forward_once(nats.url)
+    nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=limit))
+    assert main(["forward", q.path, nats.url, mode]) == 7
+    nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1))
+    if limit < len(FIVE):
+        assert "had a limit" in forward_once(nats.url, code=7)
+        assert "5 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
+    assert "0 resent, 0 lost" in forward_once(nats.url)
+    assert stored_bodies(nats) == set(FIVE)

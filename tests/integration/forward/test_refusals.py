@@ -778,3 +778,17 @@ def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(
     forward_once(url, path=copy, code=7)
     forward_once(url, "--acked", "skip", path=copy)
     assert "0 resent, 0 lost" in forward_once(url, path=copy)
+
+
+@pytest.mark.parametrize("emptied", [False, True])
+def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
+    schema: Schema, forward_once: ForwardOnce, tmp_path: Path, emptied: bool
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    forward_once(f"file:{tmp_path}/fallback", "--acked", "skip")
+    if emptied:
+        client.execute("TRUNCATE mpq_message")
+        assert "may have been replaced" in forward_once(url, code=7)
+    assert f"{emptied:d} resent, 0 lost" in forward_once(url, *["--acked=resend"] * emptied)

@@ -342,3 +342,15 @@ def test_a_port_with_another_protocol_is_reported(
         finally:
             listener.shutdown(socket.SHUT_RDWR)
     assert remedy in text
+
+
+def test_redis_user_needs_only_the_documented_commands(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, commands = open_queue(), "+info +script|load +evalsha +exists +xinfo|stream +xadd"
+    for redis in run_server("redis"):
+        with redis.client() as client:
+            client.execute_command(f"ACL SETUSER minimal on >word ~mpq:* {commands}")
+        for _ in range(2):
+            q.put(b"item")
+            assert "1 sent" in forward_once(redis.url.replace("//", "//minimal:word@"))

@@ -403,3 +403,33 @@ def test_a_rotated_copy_is_recognized_by_its_first_line(
     with file:
         file.refresh()
         assert file.position == (1, kept)
+
+
+@pytest.mark.parametrize("moment", ["before the write", "before a kill", "during the flush"])
+def test_a_batch_is_repeated_only_if_a_rotation_may_have_missed_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    def rotate(argument: object) -> None:
+        monkeypatch.undo()
+        path.rename(tmp_path / "out.1")
+        compressed.extend((tmp_path / "out.1").read_bytes())
+        path.touch()
+        original(argument)
+        if moment == "before a kill":
+            raise SimulatedCrash
+
+    path, compressed, batch = tmp_path / "out", bytearray(), [((1, 2), b"2\n")]
+    file = _open(path)
+    file.write([((1, 1), b"1\n")])
+    step = "_flush" if moment == "during the flush" else "_write_all"
+    original = getattr(file, step)
+    monkeypatch.setattr(file, step, rotate)
+    try:
+        file.write(batch)
+    except SimulatedCrash:
+        file.close()
+        file = _open(path)
+        file.write(batch)
+    file.close()
+    assert file.position == (1, 2)
+    assert compressed + path.read_bytes() == b"1\n2\n"
