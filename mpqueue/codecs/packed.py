@@ -121,18 +121,23 @@ class Msgspec(Base, Generic[T]):
                 such as 1 and "1".
         """
         body = self._encode(value)
+        if not self._loose_equality:
+            try:
+                if self.decode(body) == value:
+                    return body
+            except Exception:  # The checks below report the cause.
+                pass
         # Reject NaN and infinity, which msgspec silently writes as null in JSON.
         if self._is_json and b"null" in body:
             _check_finite(self._to_builtins(value))
         if self._is_json:
             check_json_keys(body)
         received = _check_decodable(self.decode, body)
-        if self._loose_equality or received != value:
-            # Check that decoding loses nothing, because msgspec silently drops undeclared fields
-            # and rounds integers to floats.
-            if (kept := self._encode(received)) != body:
-                _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
-            _check_same(value, received, self._encode)
+        # Check that decoding loses nothing, because msgspec silently drops undeclared fields and
+        # rounds integers to floats.
+        if (kept := self._encode(received)) != body:
+            _check_fields(self._decode_untyped(body), self._decode_untyped(kept))
+        _check_same(value, received, self._encode)
         return body
 
     def __reduce__(self) -> tuple[Any, ...]:
