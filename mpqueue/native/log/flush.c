@@ -468,8 +468,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
                               struct mpq_error *error)
 {
     struct mpq_control *control = queue->control;
-    const struct mpq_call unbounded = {UINT64_MAX, call->check, call->arg};
+    const struct mpq_call unchecked = {.deadline_ns = UINT64_MAX};
     uint64_t leader_deadline = 0;
+    bool slept = false;
     const bool contention = is_contended(queue);
     mpq_store(queue->fork->flushed, true);
     for (;;) {
@@ -488,6 +489,11 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             status = lead_flush(queue, ticket, error);
         } else if (!contention) {
             status = flush_unless_done(queue, ticket, error);
+        } else if (slept) {
+            /* Check for signals only if the wait continues. The check takes the GIL, which would
+             * delay a thread that can return or lead the next flush, and the threads behind it. */
+            slept = false;
+            status = mpq_call_check(queue, call, error);
         } else {
             uint64_t now = queue->io->monotonic_ns(queue->io);
             uint64_t timeout_ns =
@@ -501,8 +507,9 @@ static mpq_status wait_ticket(struct mpq_queue *queue, uint64_t ticket, const st
             if (atomic_load(&control->flush_done) >= ticket ||
                 atomic_load(&control->flush_owner) == 0)
                 continue;
-            status = mpq_wait_sleep(queue, &waiter, &unbounded,
+            status = mpq_wait_sleep(queue, &waiter, &unchecked,
                                     mpq_min64(timeout_ns, MPQ_WAIT_INTERVAL_NS), error);
+            slept = true;
         }
         if (status != MPQ_OK)
             return status;
