@@ -22,7 +22,10 @@ import harness
 from systems import load
 
 BACKLOG = 10_000
-RECORD = logging.LogRecord("app", logging.INFO, "app.py", 1, "order 17 of somebody", None, None)
+RECORDS = [  # from 100 log statements
+    logging.LogRecord("app", logging.INFO, "app.py", number % 100, "order %d", (number,), None)
+    for number in range(BACKLOG)
+]
 
 
 def _log(path: Path, threads: int, seconds: float, *, encode: bool = True) -> float:
@@ -30,7 +33,7 @@ def _log(path: Path, threads: int, seconds: float, *, encode: bool = True) -> fl
     logger, handler = logging.Logger("app"), module.QueueHandler(path)
     logger.addHandler(handler)
     if not encode:
-        body = module.encode(RECORD)
+        body = module.encode(RECORDS[0])
         handler.handle = lambda _record: handler.queue.put(body)
 
     def work() -> None:
@@ -69,14 +72,15 @@ def _time_listener(kind: Any, queue: Any, file: Path) -> float:
 def _ours(directory: Path) -> float:
     mpqueue, module = load("mpqueue"), load("mpqueue.logging")
     with mpqueue.Queue(directory / "records") as q:
-        q.put_many([module.encode(RECORD)] * BACKLOG, atomic=False)
+        q.put_many(list(map(module.encode, RECORDS)), atomic=False)
         rate = _time_listener(module.QueueListener, q, directory / "log")
     mpqueue.destroy(directory / "records")
     return rate
 
 
 def _feed(queue: Any) -> None:
-    for body in [pickle.dumps(RECORD)] * BACKLOG + [pickle.dumps(None)]:
+    prepare = logging.handlers.QueueHandler(queue).prepare
+    for body in [pickle.dumps(each) for each in (*map(prepare, RECORDS), None)]:
         queue._sem.acquire()
         queue._writer.send_bytes(body)
 

@@ -2,6 +2,9 @@
 
 The logging process formats the message, so its arguments need not be serializable. Other attributes
 are stored as JSON values if possible, and as strings otherwise.
+
+The *source* of a record consists of the fields that identify its log statement, process and thread.
+Most records repeat a recent source, so the source is written first, and its conversions are cached.
 """
 
 from __future__ import annotations
@@ -10,7 +13,9 @@ import copy
 import functools
 import json
 import logging
+import math
 import time
+from json.encoder import encode_basestring_ascii
 from typing import Any
 
 from mpqueue import Item
@@ -45,7 +50,15 @@ the record's nonstandard attributes."""
 
 # The attributes of a decoded record. Copying this is faster than building a dict.
 _ABSENT: dict[str, Any] = dict.fromkeys([*_FIELDS, "msg", "args", "exc_info"])
-_COPIED = tuple(name for name in _FIELDS if name not in ("message", "exc_text", "stack_info"))
+_TIMES = ("created", "msecs", "relativeCreated")
+_SOURCE = tuple(
+    name
+    for name in _FIELDS
+    if name not in (*_TIMES, "taskName", "message", "exc_text", "stack_info")
+)
+_AFTER_SOURCE = b',"created":'
+_CACHED_SOURCES = 1024
+_CACHED_SOURCE_BYTES = 1024
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_FIELDS, "asctime", "msg"}
 _CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
 
@@ -112,7 +125,9 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
         Exception: Formatting the message failed. The original exception propagates.
     """
     known = vars(record)
-    fields = {name: value for name in _COPIED if (value := known.get(name)) is not None}
+    fields: dict[str, Any] = {}
+    if (task := known.get("taskName")) is not None:
+        fields["taskName"] = task
     if formatter is not None:
         fields["message"] = formatter.format(copy.copy(record))
     else:
@@ -123,10 +138,61 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
             fields["exc_text"] = _plain.formatException(record.exc_info)
         if record.stack_info is not None:
             fields["stack_info"] = record.stack_info
-    extra = known.keys() - _KNOWN
-    if extra:
-        fields["extra"] = {name: known[name] for name in known if name in extra}
-    return _as_json(fields)
+    if not _KNOWN.issuperset(known):
+        fields["extra"] = {name: known[name] for name in known if name not in _KNOWN}
+    try:
+        start = _encode_source(*map(known.get, _SOURCE)) + _encode_times(*map(known.get, _TIMES))
+    except TypeError:  # The application has given an attribute an unusual value.
+        present = [name for name in (*_SOURCE, *_TIMES) if known.get(name) is not None]
+        return _as_json({name: known[name] for name in present} | fields)
+    if len(fields) == 1 and type(message := fields["message"]) is str:
+        return b'%b,"message":%b}' % (start, encode_basestring_ascii(message).encode())
+    return b"%b,%b" % (start, _as_json(fields)[1:])
+
+
+@functools.lru_cache(maxsize=_CACHED_SOURCES, typed=True)
+def _encode_source(*values: object) -> bytes:
+    """Return a JSON object without its closing brace. Raise TypeError for an unusual value."""
+    fields = {name: each for name, each in zip(_SOURCE, values, strict=True) if each is not None}
+    if not fields or not {str, int}.issuperset(map(type, fields.values())):
+        raise TypeError("only immutable values can be cached")
+    return _as_json(fields)[:-1]
+
+
+def _encode_times(created: Any, msecs: Any, relative: Any) -> bytes:
+    """Return the JSON fields for a record's times. Raise TypeError for an unusual value."""
+    are_floats = type(created) is type(msecs) is type(relative) is float
+    if not (are_floats and math.isfinite(created + msecs + relative)):
+        raise TypeError("the times are not finite floats")
+    return b',"created":%a,"msecs":%a,"relativeCreated":%a' % (created, msecs, relative)
+
+
+def _parse(body: bytes) -> dict[str, Any]:
+    """Parse a JSON object, or raise ValueError."""
+    try:
+        text = str(body, "utf-8")
+        # The scanner is faster, but it allows trailing data and rejects leading whitespace.
+        try:
+            value, end = _scan(text, 0)
+        except StopIteration:
+            end = -1
+        if end != len(text):
+            value = _decoder.decode(text)
+    except RecursionError:
+        raise ValueError("the JSON is nested too deeply") from None
+    if not isinstance(value, dict):
+        raise ValueError("the body is not a JSON object")
+    return value
+
+
+@functools.lru_cache(maxsize=_CACHED_SOURCES)
+def _decode_source(start: bytes) -> dict[str, Any] | None:
+    """Return a record's attributes with only its source set, or None if `start` is not a source."""
+    try:
+        source = _parse(start + b"}")
+    except ValueError:
+        return None
+    return _ABSENT | source if source and source.keys() <= set(_SOURCE) else None
 
 
 @functools.lru_cache(maxsize=64)
@@ -150,23 +216,15 @@ def decode(body: bytes) -> logging.LogRecord:
     Raises:
         ValueError: The body is not a valid log record.
     """
-    try:
-        text = str(body, "utf-8")
-        # The scanner is faster, but it allows trailing data and rejects leading whitespace.
-        try:
-            value, end = _scan(text, 0)
-        except StopIteration:
-            end = -1
-        if end != len(text):
-            value = _decoder.decode(text)
-    except RecursionError:
-        raise ValueError("the JSON is nested too deeply") from None
-    if not isinstance(value, dict):
-        raise ValueError("the body is not a JSON object")
+    start, separator, rest = body.partition(_AFTER_SOURCE)
+    if separator and len(start) <= _CACHED_SOURCE_BYTES and (source := _decode_source(start)):
+        value = _parse(b'{"created":' + rest)
+    else:
+        source, value = _ABSENT, _parse(body)
     # Bypass LogRecord.__init__(), which would record this process, not the sender.
     record = logging.LogRecord.__new__(logging.LogRecord)
     extra = value.pop("extra", None)
-    fields = _ABSENT | value
+    fields = source | value
     if len(fields) > len(_ABSENT):
         fields = {name: fields[name] for name in _ABSENT}
     _check_types(tuple(map(type, fields.values())))

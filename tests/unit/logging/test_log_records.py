@@ -10,6 +10,8 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from mpqueue.logging import decode, encode
 
@@ -151,3 +153,43 @@ def test_malformed_record_raises_value_error(body: bytes) -> None:
 )
 def test_keys_that_collide_as_strings_keep_their_values(extra: object, expected: object) -> None:
     assert json.loads(encode(_record(extra=extra)))["extra"] == expected
+
+
+TEXT = st.sampled_from(["", "a", '","created":1}', ',"created":', "\udc80\n"])
+
+
+@given(
+    st.lists(
+        st.fixed_dictionaries(
+            {"name": TEXT, "msg": TEXT},
+            optional={
+                "lineno": st.sampled_from([None, 1, 2]),
+                "threadName": st.none() | TEXT,
+                "taskName": TEXT,
+                "msecs": st.sampled_from([None, 1, 1.5]),
+                "exc_text": st.just("Traceback"),
+                "nested": st.just({"a": 1, "created": 2}),
+            },
+        ),
+        max_size=4,
+    )
+)
+@example([{"name": "a", "msg": "a", "nested": 1}, {"name": "a", "msg": "b"}])
+def test_cached_sources_do_not_change_a_record(changes: list[dict[str, object]]) -> None:
+    for change in changes:
+        record = logging.makeLogRecord({"levelno": 20, "msecs": 1.0, **change})
+        body = encode(record)
+        sorted_body = json.dumps(json.loads(body), sort_keys=True).encode()  # It has no source.
+        copy = decode(body)
+        assert vars(copy) == vars(decode(sorted_body))
+        assert all(getattr(copy, name) == change[name] for name in change.keys() - {"msecs"})
+        copy.name = "changed by a filter"
+        assert decode(body).name == change["name"]
+
+
+def test_a_mutable_source_field_is_not_cached() -> None:
+    record = _record("m")
+    record.threadName = name = Exception()  # Any hashable object whose text can change.
+    for text in ("first", "second"):
+        name.args = (text,)
+        assert decode(encode(record)).threadName == text
