@@ -27,8 +27,17 @@ ITEMS = 2000
 TURN = 100  # The contenders alternate after this many items.
 
 
+def can_mount(kind: str) -> bool:
+    """Return whether `mounted()` can work here, and print a notice if it cannot."""
+    if os.geteuid() == 0 and shutil.which(f"mkfs.{kind}"):
+        return True
+    print(f"skipping {kind}: it needs root and mkfs.{kind}", file=sys.stderr)
+    return False
+
+
 @contextmanager
-def _mounted(kind: str, directory: Path) -> Iterator[Path]:
+def mounted(kind: str, directory: Path) -> Iterator[Path]:
+    """Mount a new filesystem of this kind on a loop device, and yield its path."""
     image, point = directory / f"{kind}.img", directory / kind
     point.mkdir()
     with image.open("wb") as file:
@@ -83,10 +92,9 @@ def _round(directory: Path) -> list[float]:
 def measure(options: harness.Options) -> Iterator[harness.Report]:
     """Report each filesystem that can be created here."""
     for kind in "ext4", "xfs":
-        if os.geteuid() != 0 or not shutil.which(f"mkfs.{kind}"):
-            print(f"skipping {kind}: it needs root and mkfs.{kind}", file=sys.stderr)
+        if not can_mount(kind):
             continue
-        with _mounted(kind, options.directory) as point:
+        with mounted(kind, options.directory) as point:
             rates = zip(*(_round(point / "run") for _ in range(options.rounds)), strict=True)
         names = "mpqueue", "SQLite WAL FULL", "write + fdatasync"
         rows = [harness.Row(name, list(each)) for name, each in zip(names, rates, strict=True)]

@@ -1,7 +1,8 @@
 """Measure QueueHandler under the default policy, and QueueListener, each by itself.
 
 Every log call of the first comparison waits for the disk. Its "bare put" rows replace the handler
-with a put of a constant body, which shows how far the GIL lets any handler scale.
+with a put of a constant body, which shows how far the GIL lets any handler scale. The
+comparison is repeated on a loop device, whose flushes are slower.
 
 In the second comparison, each listener writes a backlog to a FileHandler. The standard listener's
 records are already pickled and wait in a multiprocessing.Queue, which another process keeps full.
@@ -14,11 +15,12 @@ import logging.handlers
 import pickle
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import harness
+import journal
 from systems import load
 
 BACKLOG = 10_000
@@ -97,25 +99,36 @@ def _standard(directory: Path) -> float:
     return rate
 
 
-def measure(options: harness.Options) -> Sequence[harness.Report]:
-    """Report records per second."""
+def _calls(options: harness.Options, directory: Path, key: str, title: str) -> harness.Report:
     one, many = harness.Row("1 thread", []), harness.Row("16 threads", [])
-    ours, theirs = harness.Row("mpqueue.logging", []), harness.Row("logging.handlers", [])
     bare_one, bare_many = (harness.Row(f"{row.name}, bare put", []) for row in (one, many))
+    path = directory / "calls"
     for _ in range(options.rounds):
         for row, threads in (bare_one, 1), (bare_many, 16):
-            path = options.directory / "calls"
             row.rates.append(_log(path, threads, options.seconds, encode=False))
-        one.rates.append(_log(options.directory / "calls", 1, options.seconds))
-        many.rates.append(_log(options.directory / "calls", 16, options.seconds))
+        one.rates.append(_log(path, 1, options.seconds))
+        many.rates.append(_log(path, 16, options.seconds))
+    report = harness.Report(title, [one, many, bare_one, bare_many])
+    report.ratio(key, "16 threads relative to 1", many.name, one.name)
+    report.ratio(f"{key}/limit", "upper bound of that", bare_many.name, bare_one.name)
+    return report
+
+
+def measure(options: harness.Options) -> Iterator[harness.Report]:
+    """Report records per second."""
+    yield _calls(options, options.directory, "log_handlers/threads", "Durable log calls")
+    if journal.can_mount("ext4"):
+        with journal.mounted("ext4", options.directory) as point:
+            title = "Durable log calls, ext4 with a journal on a loop device"
+            report = _calls(options, point, "log_handlers/journal", title)
+        yield report
+    ours, theirs = harness.Row("mpqueue.logging", []), harness.Row("logging.handlers", [])
+    for _ in range(3 * options.rounds):  # These rounds are short, so they vary more.
         ours.rates.append(_ours(options.directory))
         theirs.rates.append(_standard(options.directory))
-    calls = harness.Report("Durable log calls", [one, many, bare_one, bare_many])
-    calls.ratio("log_handlers/threads", "16 threads relative to 1", many.name, one.name)
-    calls.ratio("log_handlers/threads/limit", "upper bound of that", bare_many.name, bare_one.name)
     listeners = harness.Report("QueueListener with a FileHandler", [ours, theirs])
     listeners.ratio("log_handlers/listener", f"relative to {theirs.name}", ours.name, theirs.name)
-    return [calls, listeners]
+    yield listeners
 
 
 if __name__ == "__main__":

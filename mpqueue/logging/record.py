@@ -16,6 +16,7 @@ import logging
 import math
 import time
 from json.encoder import encode_basestring_ascii
+from operator import itemgetter
 from typing import Any
 
 from mpqueue import Item
@@ -56,6 +57,7 @@ _SOURCE = tuple(
     for name in _FIELDS
     if name not in (*_TIMES, "taskName", "message", "exc_text", "stack_info")
 )
+_source_of, _times_of = itemgetter(*_SOURCE), itemgetter(*_TIMES)
 _AFTER_SOURCE = b',"created":'
 _CACHED_SOURCES = 1024
 _CACHED_SOURCE_BYTES = 1024
@@ -141,8 +143,8 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     if not _KNOWN.issuperset(known):
         fields["extra"] = {name: known[name] for name in known if name not in _KNOWN}
     try:
-        start = _encode_source(*map(known.get, _SOURCE)) + _encode_times(*map(known.get, _TIMES))
-    except TypeError:  # The application has given an attribute an unusual value.
+        start = _encode_source(_source_of(known)) + _encode_times(*_times_of(known))
+    except (KeyError, TypeError):  # The application has deleted or changed an attribute.
         present = [name for name in (*_SOURCE, *_TIMES) if known.get(name) is not None]
         return _as_json({name: known[name] for name in present} | fields)
     if len(fields) == 1 and type(message := fields["message"]) is str:
@@ -150,8 +152,8 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     return b"%b,%b" % (start, _as_json(fields)[1:])
 
 
-@functools.lru_cache(maxsize=_CACHED_SOURCES, typed=True)
-def _encode_source(*values: object) -> bytes:
+@functools.lru_cache(maxsize=_CACHED_SOURCES)
+def _encode_source(values: tuple[object, ...]) -> bytes:
     """Return a JSON object without its closing brace. Raise TypeError for an unusual value."""
     fields = {name: each for name, each in zip(_SOURCE, values, strict=True) if each is not None}
     if not fields or not {str, int}.issuperset(map(type, fields.values())):
