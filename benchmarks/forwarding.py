@@ -4,8 +4,8 @@ Both send the same 256-byte items in batches of 512 and wait for each confirmati
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
 queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
-alone and then replicated. Neither time includes creating the tables or the stream. Only the
-forwarder's time includes connecting.
+alone and then replicated. Neither time includes creating the tables or the stream. The forwarder's
+time includes connecting. So does that of the PostgreSQL client, for which connecting is expensive.
 
 A run takes less than two minutes on an idle machine.
 """
@@ -107,8 +107,8 @@ class _Postgres(systems.System):
             connection.execute("DROP TABLE IF EXISTS direct_offset")
             connection.execute("CREATE TABLE direct_offset (seq bigint)")
             connection.execute("INSERT INTO direct_offset VALUES (0)")
-            connection.commit()
-            yield
+        yield
+        with load("psycopg").connect(self._url) as connection:
             number, queue, now = 0, uuid.uuid4(), datetime.now(UTC)
             for batch in batches:
                 with connection.cursor().copy("COPY direct FROM STDIN (FORMAT BINARY)") as copy:
