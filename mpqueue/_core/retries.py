@@ -3,8 +3,8 @@
 An application may try to retry an item by putting it again with the same deduplication key or
 `once-id` header. The copy would be discarded, so the retry would never happen.
 
-native/python/put_retry.c states the rules and applies them to `Queue`. This module has the parts
-that an inbox, a job and `StoreQueue` need.
+native/python/put_retry.c states the rules and applies them to `Queue`. This module has the helpers
+that apply the same rules to inboxes, to jobs and to `StoreQueue`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _PerThread(threading.local):
     # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
-    # The caller for which this thread is running `call_as()`.
+    # The thread and task that started the put which this thread is running in `call_as()`.
     caller: Caller | None = None
 
 
@@ -55,7 +55,10 @@ def caller() -> Caller:
 
 
 def call_as(origin: Caller, put: Callable[..., R], *args: Any) -> R:
-    """Call `put` on behalf of `origin`, which `caller()` returned in another thread."""
+    """Call `put` for another thread. During the call, `caller()` returns `origin`.
+
+    `origin` is the value that `caller()` returned in that other thread.
+    """
     this_thread.caller = origin
     try:
         return put(*args)
@@ -64,7 +67,11 @@ def call_as(origin: Caller, put: Callable[..., R], *args: Any) -> R:
 
 
 def owner() -> object:
-    """Return the part of `caller()` that owns an item that is read now, or None in a callback."""
+    """Return the task or thread that counts as processing an item that is read now.
+
+    If an event loop is running, this is a weak reference to the current task, or None in a loop
+    callback. Otherwise it is the ID of the thread.
+    """
     return caller()[1] if running_loop() else threading.get_ident()
 
 

@@ -124,7 +124,11 @@ class StdlibMixin(Generic[T]):
         self._warn_if_stalled()
 
     def _refuse_deadlock(self) -> None:
-        """Raise Full if the waiting put certainly keeps the consumer from freeing space."""
+        """Raise Full if the put that is waiting for space would wait forever.
+
+        That is the case if the process's only thread is also the consumer, or if every running job
+        of this worker pool is waiting for space.
+        """
         # If greenlet is imported, assume that another greenlet may be consuming, because
         # active_count() does not count greenlets.
         alone = threading.active_count() == 1 and "greenlet" not in sys.modules
@@ -163,7 +167,10 @@ class StdlibMixin(Generic[T]):
             )
 
     def _stall(self) -> tuple[float, int]:
-        """Return the seconds since a waiting put last saw progress, and the progress count."""
+        """Return how long the queue has been stalled, in seconds, and its `progress_of()` value.
+
+        The queue is stalled while a put waits for space and no item is put or resolved.
+        """
         now, progress = time.monotonic(), progress_of(self.stats())
         first, last, before = self._self_blocked
         if progress != before or now - last >= 2 * STALL_WARN_SECONDS:
@@ -218,11 +225,12 @@ class StdlibMixin(Generic[T]):
 
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
-        If the work failed, a call in a `finally` block or in a future's done callback does not ack
-        the item, although join() on this handle treats it as finished. After an ordinary exception,
-        the item is dead-lettered. After SystemExit, KeyboardInterrupt or a cancellation, it stays
-        in flight, and the next consumer receives it again. This consumer receives it again if its
-        lease expires, if the queue becomes full, or once 32,768 such items have accumulated.
+        This method is often called from a `finally` block or a future's done callback. If it finds
+        that the work has failed, it does not ack the item, but join() on this handle still treats
+        the item as finished. After an ordinary exception, the item is dead-lettered. After
+        SystemExit, KeyboardInterrupt or a cancellation, it stays in flight, and the next consumer
+        receives it again. This consumer receives it again if its lease expires, if the queue
+        becomes full, or once 32,768 such items have accumulated.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted

@@ -1,8 +1,8 @@
 """The ledger, a state machine that records which items were sent to a sink. It performs no I/O.
 
 The *sink offset* identifies the last record that the sink stores now. The *confirmed offset*
-identifies the last record that the sink has reported as stored. The sink offset is the lower one if
-the sink has since lost records, for example in a crash.
+identifies the last record that the sink has reported as stored. The two are normally equal. If the
+sink has since lost records, for example in a crash, the sink offset is lower.
 
 A sink reports only the sink offset. An item below that offset was not necessarily sent, because it
 may have been delayed, dead-lettered or consumed by another program. The ledger therefore lists the
@@ -111,16 +111,20 @@ Bases = tuple[Base, ...]
 
 
 def invalidated(receipt: int) -> int:
-    """Return `receipt` as a negative number, to show that the sink lacks the confirmed record.
+    """Return `receipt` marked as invalid, which means that the sink lacks the confirmed record.
 
-    A receipt is a value that a sink defines and uses to detect a loss. The result is its bitwise
-    complement, so the sink can recover the receipt and check the earlier records with it.
+    A receipt is a value that a sink defines and uses to detect a loss. An invalid receipt is stored
+    as its bitwise complement, which is negative. The sink can therefore recover the original value,
+    and use it to check the earlier records.
     """
     return receipt if receipt < 0 else ~receipt
 
 
 def end_of(bases: Bases) -> Position:
-    """Return the position that is used as the sink offset until this queue has sent a record."""
+    """Return the position at which the last base ends, or 0 if there is no base.
+
+    This position serves as the sink offset until the sink has a record under this queue's UUID.
+    """
     return bases[-1].position if bases else 0
 
 

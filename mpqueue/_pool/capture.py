@@ -84,7 +84,8 @@ class Capture:
         """Read everything that is in the pipe, and close the pipe at end of file."""
         if self.closed:
             return
-        # Stop after one full pipe, so that a child that never stops writing cannot block the loop.
+        # Stop after reading about as many bytes as the pipe can hold. Otherwise a child that never
+        # stops writing would block the event loop.
         remaining = fcntl.fcntl(self._reading, fcntl.F_GETPIPE_SZ)
         while remaining >= 0:
             try:

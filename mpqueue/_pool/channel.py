@@ -144,7 +144,11 @@ class WorkerEnd:
             self.send(Report("finished"))
 
     def is_deadlocked(self, progress: int) -> bool:
-        """Return True if `Channel.refuse_put()` was called, or else report the put as blocked."""
+        """Return whether the supervisor has refused this worker's put, which is waiting for space.
+
+        If it has not, tell the supervisor that the put is blocked. `progress` is the queue's
+        `progress_of()` value, so a refusal applies only while the queue has made no progress.
+        """
         if os.pread(self.batch.fileno(), 8, 0) == progress.to_bytes(8):
             os.pwrite(self.batch.fileno(), bytes(8), 0)
             return True
@@ -185,9 +189,10 @@ class Channel:
         self._socket.sendall(JOB * len(batch) + END)
 
     def refuse_put(self, progress: int) -> None:
-        """Make the put that the worker has reported as blocked at `progress` raise Full.
+        """Make the worker's blocked put raise Full. `progress` is the value that it reported.
 
-        The answer overwrites the batch, which the worker has already loaded.
+        The refusal is written into the shared file that holds the batch. Overwriting the batch is
+        safe, because the worker has already loaded it.
         """
         os.pwrite(self.worker_end.batch.fileno(), progress.to_bytes(8), 0)
 

@@ -32,8 +32,8 @@ from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
 
 Items = Sequence[Item[Any]]
 
-# The delay of a retry that does not count as an attempt, used if the backoff has no positive delay.
-# It is also the delay before another try to dead-letter an item for which there was no space.
+# This delay is used in two cases: postpone() finds no positive delay in the backoff, or there was
+# no space to dead-letter an item and that must be tried again later.
 _POSTPONE_S = 1.0
 _IDLE_REJECTS_MAX = 5
 
@@ -262,9 +262,9 @@ class Deliveries:
             )
         elif self._policy.until_empty:
             stats, rejected = self.consumer.queue.stats(), len(self._rejected)
-            # Count the consecutive failures during which no other item is ready or running. Delayed
-            # items are not considered, because they may never run: the statistics do not
-            # distinguish retries from items that are waiting to be dead-lettered.
+            # Count the consecutive failures during which no other item is ready or running. Ignore
+            # delayed items. The rejected items that wait for space are delayed too, and the
+            # statistics cannot tell them from jobs that wait for a retry.
             idle = stats.ready_items + stats.reserved_items <= rejected
             self._idle_rejects = self._idle_rejects + 1 if idle else 0
             if stats.depth <= rejected or self._idle_rejects > _IDLE_REJECTS_MAX * rejected:

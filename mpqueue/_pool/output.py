@@ -34,7 +34,8 @@ _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
 _WRAPPERS = (*_BUFFERED, io.TextIOWrapper)
 _FILE: Any = io.IOBase.__base__  # isinstance() with this base class runs no Python code.
 _COMPRESSORS = ("gzip", "bz2", "lzma", "compression")
-# Like compressors, the classes of these modules keep part of a file's state in memory.
+# The modules whose file objects are "stateful": they keep part of the file's data in memory and
+# write it when they are closed, so only one process can write such a file.
 _STATEFUL = frozenset({*_COMPRESSORS, "zipfile", "tarfile", "shelve", "zstandard", "zstd"})
 _STANDARD = sys.stdlib_module_names | {""}
 _RUNNING = {
@@ -216,7 +217,7 @@ def _needs_flush(file: Any) -> bool:
 
 
 def _is_stateful(kind: type) -> bool:
-    """Return whether `kind` writes a file that only one process can complete."""
+    """Return whether `kind` is a class for compressed files, archives or shelves."""
     modules = (str(base.__module__).partition(".")[0] for base in kind.__mro__)
     return hasattr(kind, "close") and not _STATEFUL.isdisjoint(modules)
 
@@ -237,9 +238,9 @@ def _layers(file: Any) -> list[Any]:
 
 
 def _disown(file: Any) -> None:
-    """Make a worker's copy of one of the supervisor's stateful files refuse all writes.
+    """Make a compressed file, archive or shelf that a worker inherited refuse all writes.
 
-    The layers below `file` must be disowned first.
+    If `file` wraps another file object, call this function for the wrapped object first.
     """
     kind, name = type(file), type(_layers(file)[-1]).__name__
 
@@ -256,7 +257,9 @@ def _disown(file: Any) -> None:
         file.__class__ = type(name, (kind,), {"__slots__": (), **methods})
         return
     if kind is io.TextIOWrapper and getattr(file.buffer.write, "__name__", "") == "refuse":
-        # A csv.writer has saved the original write(), so make that method fail too.
+        # A csv.writer keeps a reference to the original write() method, so it bypasses the
+        # replacement. Turn off buffering, so that such a write reaches the layer below and fails
+        # there.
         with contextlib.suppress(OSError):
             file.flush()  # This discards the supervisor's pending text.
         file.reconfigure(write_through=True)
@@ -271,10 +274,10 @@ def _is_stream(file: Any) -> bool:
 
 
 def _write_stream(file: Any, data: Any) -> Any:
-    """Write to one of the supervisor's streams, and have it flushed when the job ends.
+    """Write to an inherited pipe or socket, and have it flushed when the job ends.
 
-    The other streams are never flushed, because a thread of the supervisor may have held their
-    locks when the worker was forked.
+    An inherited stream that the worker has not written to is never flushed. A thread of the
+    supervisor may have held its lock when the worker was forked, and a flush would then hang.
     """
     written = type(file).write(file, data)
     _used_streams[id(file)] = file
@@ -307,7 +310,8 @@ def after_fork(shared: list[Any]) -> None:
     """Exclude the supervisor's objects and exit functions from `finalize()`."""
     gc.freeze()
     for file in shared:
-        # A class that is written in C cannot be replaced, and a file may be closed or detached.
+        # Skip a file whose methods cannot be replaced because its class is written in C, and a file
+        # that is closed or detached.
         with contextlib.suppress(AttributeError, TypeError, ValueError):
             if _is_stateful(type(_layers(file)[-1])):
                 _disown(file)
@@ -342,11 +346,13 @@ def _run_finalizers(needed: object) -> list[str]:
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
     found = _find_instances(lambda kind: hasattr(kind, "__del__"))
-    # In a reference cycle, the object that is visited first is finalized first. A GzipFile is in a
-    # cycle with its private buffers, which must stay open until it has been closed.
+    # Move buffers and other private objects to the end of the list. Within a reference cycle,
+    # objects that are later in the list are finalized later. A GzipFile is in a cycle with its
+    # buffers, and they must stay open until it has been closed.
     found.sort(key=lambda each: type(each).__module__ == "_io" or type(each).__name__[:1] == "_")
-    # Otherwise, the object that is visited last is finalized first. The application's finalizers
-    # must run first, because they may use a file or a connection through a global variable.
+    # Move the application's objects to the end of the list. Among objects that do not refer to each
+    # other, those that are later in the list are finalized earlier. The application's finalizers
+    # must run first, because they may use a file or connection through a global variable.
     found.sort(key=lambda each: not isinstance(each, _FILE) and _package(each) not in _STANDARD)
     own, ordered, failures = set(map(id, found)), _inner_first(found, seen), []
     for each in reversed(ordered):
@@ -370,7 +376,8 @@ def _run_finalizers(needed: object) -> list[str]:
                 kind = type(each).__name__
                 failures.append(f"the finalizer of {kind} raised {type(error).__name__}")
     failures += _flush_each(_find_files(_is_plain))
-    # Keep the objects in a frozen cycle, so that Python does not finalize them a second time.
+    # Keep Python from running these finalizers a second time. The list refers to itself, so it is
+    # never freed, and gc.freeze() hides it from the garbage collector.
     found.append(found)
     gc.freeze()
     return failures
@@ -388,7 +395,10 @@ def _is_running(each: Any) -> bool:
 
 
 def _inner_first(roots: list[Any], seen: set[int]) -> list[Any]:
-    """Return the unseen objects that `roots` use, in depth-first postorder."""
+    """Return the objects that are reachable from `roots`, each after those that it refers to.
+
+    Objects whose id() is in `seen` are skipped, and the returned objects are added to `seen`.
+    """
     ordered, stack = [], [(each, False) for each in reversed(roots)]
     while stack:
         each, expanded = stack.pop()

@@ -146,8 +146,8 @@ class Scheduler(Supervisor):
         unstarted, ended = worker.recall()
         self.deliveries.release(unstarted)
         started = worker.first + len(worker.items)
-        # Read the worker's reports only after the recall. Every job before the running one has then
-        # reported its failure, if it had one, so the others can be acked.
+        # Read the worker's reports only after the recall. By then, each failed job before the
+        # running one has been reported, so the finished jobs without a report can be acked.
         self._receive(worker)
         if not worker.working:
             return
@@ -207,8 +207,8 @@ class Scheduler(Supervisor):
     def _break_deadlock(self, worker: Worker) -> None:
         """Make the worker's put raise if every job waits for space and no other job can start."""
         if self.stopping and self.policy.grace is not None:
-            # The jobs will be stopped when the grace period ends, which counts no attempt. Making
-            # their puts raise now would count one.
+            # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
+            # using up an attempt. A job whose put raised Full now would use one up.
             return
         # If stats() fails, ignore the error. The worker's own put will report it.
         with contextlib.suppress(MpqueueError):
@@ -219,7 +219,7 @@ class Scheduler(Supervisor):
             can_ack = stats.reserved_items > len(busy)
             if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
                 worker.channel.refuse_put(progress)
-                # The other puts keep waiting, because this worker may now free space.
+                # Refuse only this worker's put. Its job may now end and free space for the others.
                 for each in busy:
                     each.blocked_at = None
 

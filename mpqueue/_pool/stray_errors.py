@@ -52,8 +52,8 @@ def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
     count = len(errors)
     loop.default_exception_handler(context)
     del errors[count:]
-    # Ignore the errors of tasks. In this loop, completion.finish() checks the tasks of each job, so
-    # a task that is reported here does not belong to the running job.
+    # Ignore an error that comes from a task. completion.finish() already retrieves the errors of
+    # the running job's tasks, so a task that is reported here is not part of that job.
     if not hasattr(context.get("future"), "get_coro"):
         _collect(context.get("message"), context.get("exception"))
 

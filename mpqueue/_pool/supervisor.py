@@ -168,8 +168,8 @@ class Supervisor(ABC):
         """Ack the jobs whose output was delivered, and return whether to wait for the others."""
         if not self.deliveries.settle_deferred(self.shutdown.requested) or self.shutdown.immediate:
             return False
-        # During a shutdown, wait only while the grace period lasts. A `_grace_ends` of infinity
-        # means that the period is over, because it is reset to that value at the end.
+        # During a shutdown, wait only while the grace period lasts. When the period ends,
+        # `_grace_ends` is reset to infinity, so that value means that the period is over.
         return not self.stopping or self.policy.grace is None or now < self._grace_ends < math.inf
 
     def _take_role(self, now: float) -> bool:

@@ -132,8 +132,9 @@ class Sequencer:
             try:
                 self._consumer.requeue(item)
             except (Full, NoSpace) as error:
-                # There is no space for the move. Unless a later item has been sent, send this one
-                # from its current position. A duplicate is better than a queue that never drains.
+                # There is no space for the move. If a later item has been sent, this one must wait.
+                # Otherwise send it from its current position. A crash could then make it arrive
+                # twice, but waiting could keep a full queue from ever draining.
                 if offset <= self._last:
                     self._postpone(
                         item, error, "delayed items are due, but are waiting for space to be moved"

@@ -306,9 +306,10 @@ class RotatingFile:
         return entries
 
     def _overwrite(self, data: bytes) -> None:
-        """Write `data` in place, starting at the committed size, so that the next flush covers it.
+        """Write `data` again over the identical bytes that follow the committed size.
 
         An interrupted batch left these bytes in the file, but they may never have reached the disk.
+        Writing them again makes sure that the next flush includes them.
         """
         fcntl.fcntl(self._fd, fcntl.F_SETFL, 0)
         try:
@@ -328,11 +329,12 @@ class RotatingFile:
         self._commit(data, last)
 
     def _try_append(self, data: bytes) -> bool:
-        """Append and flush `data`, and return whether it may be committed (I5)."""
+        """Append and flush `data`. Return False if another program has rotated the file (I5)."""
         self._write_checkpoint(intent=True)
         try:
             self._write_all(data)
-            # Check before the slow flush, because a rotation after this point includes the data.
+            # Check for a rotation now, and not after the slow flush. A rotation during the flush is
+            # harmless, because the rotated file already contains the data.
             if self._missed_rotation():
                 return False
             self._flush(self._fd)
@@ -347,7 +349,7 @@ class RotatingFile:
         return True
 
     def _missed_rotation(self) -> bool:
-        """Return whether the file was rotated before the last batch was committed, and warn."""
+        """Return whether another program has rotated the file during a batch. If so, warn."""
         if rotated := not self._is_current_file():
             self._warn(f"{self.path}: the file was rotated during a batch, which may appear twice")
         return rotated

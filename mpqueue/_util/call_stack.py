@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType
 from typing import Any
 
-# The packages that can run unrelated calls, one after another, in the same thread.
+# The packages whose frames do not count as application code. Their event loops and executors run
+# unrelated calls, one after another, in the same thread.
 _RUNNERS = sys.stdlib_module_names | {"mpqueue", "anyio", "trio", "uvloop"}
 # A task that has passed a call to another thread suspends soon afterward. This is the longest time
 # to wait for that.
@@ -77,8 +78,9 @@ def capture(depth: int) -> Stack:
             frame, link = link.ag_frame, link.ag_await
         if frame is not None:
             frames.insert(end, frame)
-    # Report the exception that the task was handling when this function was first called for this
-    # executor call. If the task fails later, the work in this thread continues and is not affected.
+    # Save the exception that the task is handling at the first capture() of this executor call, and
+    # report the same one at every later capture(). If the task fails later, that does not affect
+    # the work in this thread, so that failure must not be reported.
     future._mpqueue_error = error = getattr(future, "_mpqueue_error", error)
     return Stack(frames, task, error)
 
@@ -114,7 +116,10 @@ def task_cancellations() -> int:
 
 
 def _anyio_future(frame: FrameType) -> Any:
-    """Return the asyncio future of the call that `frame` runs, if it is AnyIO's thread loop."""
+    """Return the asyncio future of the call that an AnyIO worker thread is running.
+
+    Return None if `frame` is not the main loop of such a thread.
+    """
     if frame.f_globals.get("__name__") != "anyio._backends._asyncio":
         return None
     future = frame.f_locals.get("future")

@@ -19,7 +19,8 @@ def poll(process: Popen[Any]) -> int | None:
         try:
             pid, status = os.waitpid(process.pid, os.WNOHANG)
         except ChildProcessError:
-            # Any status keeps Popen from signaling or waiting for this pid, which may be reused.
+            # Set an arbitrary status, so that Popen treats the process as finished. It would
+            # otherwise signal or wait for this pid, which may now belong to another process.
             process.returncode = 255
             raise
         if pid:

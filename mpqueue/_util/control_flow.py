@@ -26,7 +26,8 @@ class ControlFlow:
     def at(self, offset: int) -> int:
         """Return the offset of the instruction that contains `offset`, such as `f_lasti`.
 
-        An `await` or `yield from` is represented by its SEND instruction, which always runs.
+        An `await` or `yield from` compiles to several instructions, of which only SEND always runs.
+        For an offset in such an expression, the offset of its SEND is returned.
         """
         index = bisect.bisect_right(self._offsets, offset)
         nearest = self._offsets[max(index - 3, 0) : index]
@@ -56,7 +57,10 @@ class ControlFlow:
         return found
 
     def copies(self, offset: int) -> set[int]:
-        """Return the offsets of all instructions that were compiled from the same source."""
+        """Return the offsets of the instruction at `offset` and of its copies.
+
+        The compiler emits some code more than once, such as the body of a `finally` clause.
+        """
         this = self.instructions[offset]
         same = (each for each in self.instructions.values() if each.positions == this.positions)
         return {each.offset for each in same if each.opname == this.opname}

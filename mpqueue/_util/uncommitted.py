@@ -37,7 +37,8 @@ _FAILED = "ran a put in a task that failed, and did not retrieve the exception",
 class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
     """The puts of one caller, oldest first.
 
-    Each has a number, a function that tells whether it is unfinished, and a cause with its remedy.
+    Each entry has the put's serial number, a function that returns whether the put is unfinished,
+    and the cause and remedy to quote in the error message.
     """
 
     prune_at = _PRUNE_MIN
@@ -137,7 +138,10 @@ def _is_canceled(number: int) -> bool:
 
 
 def refuse_uncommitted(before: int) -> None:
-    """Raise UnsettledItem if the caller has an unfinished put with a number above `before`."""
+    """Raise UnsettledItem if a put that the caller started since `before` is unfinished.
+
+    `before` is the value that `puts_started()` returned when the item was received.
+    """
     if puts_started() == before:
         return
     for number, is_unfinished, (cause, remedy) in reversed(list(_own_puts().values())):

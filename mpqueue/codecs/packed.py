@@ -190,7 +190,8 @@ def _check_fields(sent: object, received: object) -> None:
 def _check_same(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> None:
     """Raise ValueError if decoding has changed a part of `sent`, at any depth.
 
-    Plain values may take the declared type, as when a dict becomes a struct or a list a set.
+    A conversion to the codec's declared type does not count as a change. For example, a dict may be
+    decoded as a struct, or a list as a set.
     """
     if type(received) in _SCALARS:
         if received != sent and repr(received) != repr(sent):  # repr() handles NaN != NaN.
@@ -213,7 +214,8 @@ def _parts(sent: Any, received: Any, encode: Callable[[Any], bytes]) -> Iterator
             raise ValueError(
                 "the consumer would receive two dict keys as one; use keys of one type"
             )
-        # Match entries by position if the key was converted. JSON has no numeric keys.
+        # Match each entry by its key, or else by its position. The key can differ after decoding,
+        # because JSON converts numeric keys to strings.
         keys = {key: key for key in received}
         for (key, field), other in zip(sent.items(), received, strict=False):
             kept = keys.get(key, other)

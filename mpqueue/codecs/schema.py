@@ -25,9 +25,10 @@ def fingerprint(type: Any) -> str:
 
 
 def has_loose_equality(type: Any) -> bool:
-    """Return whether a decoded value can differ from the original although the two are equal.
+    """Return whether `==` can miss a difference between two values of this type.
 
-    Named tuples and some enums ignore their class in comparisons. Dataclasses can ignore fields.
+    This is assumed if the type contains a named tuple, an enum or a dataclass. Named tuples and
+    some enums ignore their class in comparisons, and dataclasses can ignore fields.
     """
     from msgspec import Struct
     from msgspec.inspect import DataclassType, EnumType, NamedTupleType, type_info

@@ -96,9 +96,9 @@ class Forwarder:
     """The number of times that corrupt data in the queue was skipped. Like `lost`, it includes the
     events since the first run that no forwarder has reported."""
 
-    # If run() ends with one of these exceptions, its caller still reports `lost` to the user. After
-    # other exceptions except SinkLost, the count stays in the state file for the next run to
-    # report.
+    # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
+    # always treated as one of them. After any other exception, the count stays in the state file,
+    # so that the next run reports it.
     _reported_after: tuple[type[BaseException], ...] = ()
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _reported_events = 0  # Likewise for `loss_events`.

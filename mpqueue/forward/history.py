@@ -31,7 +31,7 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 
 
 def next_to_send(queue: Queue[Any], rejected: int) -> Position:
-    """Return the position of the next item that the forwarder will send from its current place.
+    """Return the position of the first queued item that will be sent without being moved.
 
     This excludes delayed items, which are moved to the end of the queue before they are sent. It
     also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.

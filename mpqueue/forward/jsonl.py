@@ -12,8 +12,9 @@ from mpqueue.forward.record import Record
 def line(queue: str, record: Record, decrypted_from: str) -> bytes:
     """Return a record as a newline-terminated JSON object.
 
-    `queue` is the UUID used in its id. A decrypted record names its codec, as in an export, so that
-    `put` and `import` do not store it unencrypted by accident.
+    `queue` is the UUID to use in the record's id. If the record was decrypted, the line has a
+    `codec` field, as in an export. That field keeps `mpqueue put` and `mpqueue import` from
+    accidentally storing the record in an unencrypted queue.
     """
     (epoch, seq), body, headers, enqueued_at = record
     value = {

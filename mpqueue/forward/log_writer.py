@@ -7,10 +7,10 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger contains only the records at the end of the current log. If the checkpoint's position
-    does not match the ledger, the ledger is cleared, and every queued item is written. The
-    exception is a checkpoint of the same log that has no position. That log has lost every record,
-    so the ledger is kept to identify them.
+I1  The ledger lists only records that were written to the current log. If the checkpoint's position
+    does not match the ledger, the ledger is cleared, and every queued item is written. There is one
+    exception. If the checkpoint belongs to the same log but has no position, that log has lost
+    every record. The ledger is then kept, because it shows which records those are.
 I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
     The forwarder writes them again, or counts them as lost if it cannot. If these records have
     fewer than N lines in total, the remaining lines are counted as lost.
@@ -202,8 +202,9 @@ class LogWriter(Forwarder):
 
     def _clear_ledger(self) -> None:
         file = self._state
-        # A negative receipt means that the log has lost records that were not yet written again.
-        # Only the previous checkpoint showed which ones, so count every confirmed record as lost.
+        # A negative receipt means that the log has lost records, and that they have not been
+        # written again yet. Only the log's previous checkpoint showed which records those were.
+        # Without it, every confirmed record must be counted as lost.
         lost = self._count_records(0, file.ledger.confirmed) if file.state.receipt < 0 else 0
         file.clear()
         self._count_as_lost(lost)

@@ -259,7 +259,7 @@ class NatsSubject:
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
         if self._clustered and self._leader not in ("", leader):
-            # Only a new connection checks for gaps.
+            # Force a reconnection, because only a new connection checks the stream for gaps.
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
         self._leader = leader
         await self._running.refresh(found.cluster if self._clustered else None)
@@ -396,18 +396,18 @@ class NatsSubject:
         return Receipt(seq, reordered, self._created, running, repairing, removed).pack()
 
     def _may_have_lost(self, saved: Receipt) -> bool:
-        """Return whether a missing confirmed message must not be assumed to have been removed."""
-        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
-        # A negative receipt without servers means that this stream's own receipt is unknown.
+        """Return whether a restart since the receipt was saved may have lost confirmed messages."""
+        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET) A negative receipt without servers says nothing about this stream, so assume a
+        # restart.
         checked = bool(saved.servers) or self.receipt < 0
         restarted = checked and not saved.has_survivor(self._running.ids)
         return restarted and not (drained or self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
-        """Return the receipt for the message with this offset and stream sequence number.
+        """Return the receipt that confirms the message with this offset and stream sequence number.
 
-        `earlier` has the sequence numbers of the messages with lower offsets. One of them exceeds
-        `seq` if its message was resent to fill a gap, and the receipt then holds that number.
+        `earlier` has the sequence numbers of the messages with lower offsets. A message that was
+        resent to fill a gap has a number above `seq`. The receipt stores the highest number.
         """
         if (highest := max(earlier, default=0)) > seq:
             self._reordered = seq = highest
@@ -449,10 +449,10 @@ class NatsSubject:
         return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
 
     async def _find_damage(self) -> bool:
-        """Make the server discover damaged files, and return whether it still conceals a loss.
+        """Return whether the server has lost messages that it does not list as removed.
 
-        A restarted server trusts its index, and finds that messages are lost only when they are
-        read. It then usually counts them as removed, so this method reads the stream's state again.
+        A restarted server discovers lost messages only when they are read, so this method reads the
+        recent ones. It then refreshes the stream's state, which usually counts those as removed.
         """
         if (last := await self._message(subject=self._subject)) is None:
             unreadable = set()
@@ -517,7 +517,8 @@ class NatsSubject:
                 limits.append((self._offset(message), message.seq))
             else:
                 limits.append((_NO_OFFSET, 0))
-        # In a cluster, the leader may have restarted although another replica has not.
+        # Assume a restart on each new connection to a cluster. The leader may have restarted even
+        # though another replica has kept running.
         restarted = not saved.has_survivor(self._running.ids)
         restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
@@ -536,18 +537,18 @@ class NatsSubject:
             if undone or (doubt and removed != saved.removed):
                 gap = await self._find_gap(last, strict or undone, undone)
         if gap:
-            # Ask the operator whether to resend only if the items after the gap would not be sent
-            # anyway.
+            # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
+            # operator must choose whether to resend them.
             pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
             if pending or self._must_resend():
                 limits.append(gap)
         return limits
 
     async def _find_gap(self, last: Any, whole: bool, undone: bool) -> tuple[Offset, int] | None:
-        """Return the last message before the subject's first gap, if it has one.
+        """Return the last message before the subject's first gap, or None if there is no gap.
 
-        With `whole`, missing oldest messages are a gap too. With `undone`, every message is read,
-        because a gap that was filled may be open again.
+        If `whole` is true, it also counts as a gap if the queue's first messages are missing. If
+        `undone` is true, every message is read, because a rollback may have reopened a filled gap.
         """
         deleted = None if undone else (await self._deleted())[1]
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
@@ -568,7 +569,10 @@ class NatsSubject:
         return gap
 
     async def _deleted(self) -> tuple[int, set[int] | None]:
-        """Return the first sequence number, and the later removed ones if they can be listed."""
+        """Return the stream's first sequence number and the set of removed numbers after it.
+
+        The set is None if it is too large, or if the server's list is incomplete.
+        """
         if (self._state.num_deleted or 0) > _DELETED_MAX:
             return self._state.first_seq, None
         state = (await self._stream_info(deleted_details=True))[0].state
@@ -588,9 +592,9 @@ class NatsSubject:
         )
 
     def _must_resend(self) -> bool:
-        """Return whether messages that disappeared around a restart count as lost.
+        """Return whether the operator chose to resend the items whose messages have disappeared.
 
-        Raise SinkRefused if the operator must decide.
+        Raise SinkRefused if the operator has not passed --acked.
         """
         if (choice := self._acked()) is None:
             event = "was restarted or rolled back" + ", has a new leader" * self._clustered

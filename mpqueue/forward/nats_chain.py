@@ -3,13 +3,14 @@
 Each message carries the offset of its predecessor in the `Mpq-After` header, which links the
 messages into a chain. A message whose predecessor is missing reveals a gap. The sink offset is that
 of the last message before the first gap. The messages after a gap are resent, and the server drops
-those that it already has, within its `duplicate_window`. Near the stream's limits, the sink sends
-one message at a time to avoid gaps.
+those that it already has, within its `duplicate_window`. A nearly full stream can reject one
+message and accept a later one, so the sink sends such a stream one message at a time.
 
 Retention limits and readers also break the chain when they remove messages, although nothing is
-lost. The first and last messages of a batch are therefore sent only after all earlier ones are
-confirmed. They carry the `Mpq-Whole` header, which states that every earlier message was stored.
-The receipt also helps to tell removals from losses (see `nats_receipt`).
+lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry
+the `Mpq-Whole` header. It states that every earlier message was stored, so these two messages are
+sent only after all earlier ones are confirmed. The receipt also helps to tell removals from losses
+(see `nats_receipt`).
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ async def find_break(
 ) -> tuple[Offset, int] | None:
     """Follow the chain from `tip`, and return the message after which it breaks, if any.
 
-    `tip` and the result are an offset and its sequence number. A gap that later messages have
-    filled is not a break. `holes` lists the start of each range of removed messages, in order. If
-    it is given, the chain is assumed to be intact between those ranges.
+    `tip` and the result each identify a message by its offset and stream sequence number. A gap
+    that later messages have filled is not a break. `holes` lists the start of each range of removed
+    messages, in order. If it is given, the chain is assumed to be intact between those ranges.
     """
     seq = tip[1]
     detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.

@@ -4,20 +4,22 @@ A missing message may have been lost, or removed normally by a reader or a reten
 server does not record which. The sink applies one rule: a missing message counts as removed only if
 a server that stores the stream has been running ever since the last check.
 
-`servers` identifies the servers that were running at that check. A server's id changes whenever it
-starts, so a failover leaves some of the ids valid, but a power cut or a restored disk leaves none.
-In that case, one of the following must show that nothing was lost. Otherwise the operator must
-choose whether to resend.
+The field `servers` identifies the servers that were running at that check. A server gets a new id
+whenever it starts. After a failover, some servers still have their saved ids. After a power cut or
+a restored disk, none does, and the sink needs other evidence that nothing was lost. Any one of the
+following is enough. If there is none, the operator must choose whether to resend.
 
 - `drained` shows that all confirmed messages had already been removed at the last check.
 - `removed` shows that no message has disappeared from the stream since then.
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
-The same evidence is required after the sink has refused a limit that discards messages, and if the
-receipt was replaced while the queue was forwarded to another sink.
+The sink needs the same evidence in two other cases. One is that it has refused the stream because
+of a limit that discards messages, such as `max_age`. The other is that the queue was forwarded to
+another sink in the meantime, which replaced the receipt.
 
-After a power cut on the queue's machine, the receipt can be older than the confirmed message. That
-only moves the last check back in time. `drained` names an offset, so it does not cover later ones.
+After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
+message. This is safe: the sink then compares the stream with an earlier check. `drained` applies to
+one confirmed offset, so an old receipt cannot hide the loss of a later message.
 
 `seq` and `created` reveal that the stream was rolled back or recreated. In that case the stream has
 not reached the sequence number `seq`, has a different message there, or has a different creation
@@ -30,8 +32,9 @@ In a cluster, the sink also looks for gaps between the remaining messages on eve
 because the new leader may be a replica that has lost some.
 
 The receipt cannot always reveal that a snapshot was restored into a running server. The server's id
-stays the same, and NATS 2.9 also keeps the creation time. If readers remove the messages of a
-stream, the sink therefore accepts that stream only if it receives nothing but this queue's subject.
+stays the same, and NATS 2.9 also keeps the creation time. Messages from other publishers could then
+reuse the lost sequence numbers and hide the loss. The sink therefore accepts a stream with
+`workqueue` or `interest` retention only if it receives nothing but this queue's subject.
 """
 
 from __future__ import annotations
@@ -90,7 +93,11 @@ class Receipt(NamedTuple):
 
 
 def without_survivor(ids: Iterable[str], receipt: int) -> int:
-    """Return a receipt that reads as if the servers with these ids had restarted since."""
+    """Return `receipt`, changed so that none of the servers with these ids matches it.
+
+    The next check then acts as if they had all restarted, and does not assume that readers removed
+    the missing messages.
+    """
     saved = Receipt.unpack(receipt)
     if not saved.has_survivor(ids):
         return receipt

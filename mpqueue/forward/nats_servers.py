@@ -53,8 +53,9 @@ class Servers:
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
 
-        The first call waits for a majority of the answers, which includes a server that survives
-        the next failover. Later calls keep the ids current while replicas restart one by one.
+        The first call waits until a majority of the replicas has answered, so that at least one of
+        the known servers is still running after the next failover. Later calls do not wait. They
+        keep the ids current while the replicas are restarted one by one.
         """
         if cluster is None:
             return
@@ -83,7 +84,7 @@ class Servers:
             )
 
     def note_denial(self, error: Exception) -> bool:
-        """Return whether `error` says that the user may not ask for the ids, and stop asking."""
+        """Return whether `error` denies permission to ask for the ids. If so, stop asking."""
         text = str(error).lower()
         denied = FORBIDDEN in text and _PING.lower() in text
         self._denied |= denied
@@ -114,8 +115,8 @@ async def find_unreadable(
     """Read the messages that a power cut can have damaged, and return the missing numbers.
 
     These are the messages from `first` to `last` that were stored shortly before `last`. If there
-    are very many, an evenly spaced sample is read. The server checks the structure of a whole file
-    when it reads any message from it.
+    are very many, an evenly spaced sample is read. A sample is useful because reading one message
+    makes the server check the structure of the whole file that contains it.
     """
 
     async def read(seq: int) -> tuple[int, datetime] | None:

@@ -16,11 +16,13 @@ statement fails unless the table is logged and has every row of the batch, which
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
 
-A missing row counts as processed only if the table's storage is unchanged since the last check. The
-receipt therefore identifies the table and its files. TRUNCATE replaces the files, and so does
-making the table unlogged, after which a crash would empty it. If the storage has changed and lacks
-this queue's last row, the operator decides whether to resend. No decision is needed if readers had
-already deleted all of the queue's rows at the last check. The receipt records that too.
+A row can be missing because a reader deleted it or because the database lost it. The sink assumes
+the former only if the table is stored in the same files as at the last check. To detect a change,
+it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
+does making the table unlogged, which lets a crash empty it. If the files have changed and this
+queue's last row is missing, the operator decides whether to resend. No decision is needed if
+readers had already deleted all of the queue's rows at the last check, which the receipt also
+records.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -103,8 +105,9 @@ _VERIFY = (
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
-# The files of mpq_message and its partitions. A table's first file is named after its OID. Such
-# files are omitted, so that adding a partition does not change the value.
+# The numbers of the files of mpq_message and its partitions. A table that was never truncated or
+# rewritten has a file number equal to its OID. Such numbers are omitted, so that adding a partition
+# does not change the value.
 _FILES = (
     "(SELECT string_agg(pg_relation_filenode(r)::text, ' ' ORDER BY r) FROM unnest("
     "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
@@ -119,8 +122,9 @@ _IDENTITY = (
     "AND refobjid = 'mpq_message'::regclass AND classid = 'pg_type'::regclass AND deptype = 'i'))"
 )
 # Identifies the table, its files and the running server. Every write checks that this value is
-# unchanged, because a new last row would hide that the table was emptied, and because a connection
-# pooler can switch to another server between transactions.
+# unchanged. If the table was emptied, the write would otherwise hide the loss, because the next
+# check would find the queue's last row. A connection pooler can also switch to another server
+# between transactions.
 _LOCATION = (
     "concat_ws(' ', 'mpq_message'::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
@@ -263,9 +267,11 @@ class PostgresTables:
             )
 
     def _table_was_replaced(self, last: Offset) -> bool:
-        """Update the receipt, and return whether new storage of mpq_message may lack unread rows.
+        """Update the receipt, and return whether a change of mpq_message may have lost unread rows.
 
-        `last` is the sink offset. It must have been read before this call.
+        The result is True if the table or its files have changed, unless the table still has this
+        queue's last row or had no rows of this queue at the previous check. `last` is the sink
+        offset, which must have been read before this call.
         """
         execute, previous = self._session.execute, self.receipt
         where = f"{_IDENTITY}, {self._location_query()}"
@@ -275,7 +281,8 @@ class PostgresTables:
                 # ORDER BY makes the server use the index instead of scanning other queues' rows.
                 f"SELECT {where}, "
                 f"(SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
-                # ONLY ignores partitions, because a row in one says nothing about the others.
+                # Look for the last row with ONLY, which finds nothing in a partitioned table. A row
+                # in one partition would not prove that the other partitions are intact.
                 "EXISTS (SELECT FROM ONLY mpq_message WHERE (queue, epoch, seq) = (%s, %s, %s))",
                 [self._queue, self._queue, *last],
             ).fetchone()

@@ -15,8 +15,9 @@ A position is an offset (epoch and sequence number) packed into one integer. A r
 that the sink returns for its last record, and uses later to detect that it has lost data.
 
 A base is a range of early records that count as sent, although the sink does not store them under
-this queue's UUID. There are two kinds. If this queue was restored from a backup, the original queue
-sent the records under its own UUID. Or the operator chose not to send them, with `--acked skip`.
+this queue's UUID. A base arises in two ways. If this queue was restored from a backup, the original
+queue sent the records under its own UUID. If the operator passed `--acked skip`, the records were
+deliberately not sent to this sink.
 """
 
 from __future__ import annotations
@@ -179,8 +180,9 @@ class Reconciler:
                     "pass --acked skip instead"
                 )
             if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-                # The operator chose to skip items that a sink lacked, but this sink has some of
-                # them. It must be a sink that the queue used earlier, so ignore that choice.
+                # The operator once passed --acked skip for a sink that lacked the early items. This
+                # sink has some of those items, so it must be a different sink that the queue used
+                # before. The choice to skip does not apply to it.
                 bases, gaps = check_bases(_without_skips(saved), offset_under)
                 last = self._open(self._queue.uuid, own)
         unrecorded = 0
@@ -219,9 +221,10 @@ class Reconciler:
             return state, bases
 
         # The address or the name has changed. Forget any choice to skip acked items, because it
-        # applied only to the previous destination. Keep the receipts: the new address may lead to
-        # the same sink, which needs them to detect lost records. Without a receipt, the sink
-        # cannot show that it has kept its records, so invalidate an empty one.
+        # applied only to the previous destination. Keep the receipts, because the new address may
+        # lead to the same sink, which needs them to detect lost records. Mark a receipt as invalid
+        # if the name has changed, if the sink lacks the records that the receipt covers, or if the
+        # receipt is 0 and so cannot show that the sink has kept them.
         sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
         found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
         *inherited, own = (
@@ -468,8 +471,8 @@ class Reconciler:
         if receipt is None:
             receipt = state.receipt
         elif position < ledger.confirmed:
-            # The sink has lost confirmed records. Mark the receipt as invalid to remember that,
-            # because later writes by other clients could make the loss undetectable.
+            # The sink has lost confirmed records. Save that fact by marking the receipt as invalid.
+            # The sink might not detect the loss again after other clients have written to it.
             receipt = invalidated(receipt)
         sent = state.sent + ledger.advance(position)
         epoch, seq = offset_of(ledger.confirmed)
@@ -500,7 +503,8 @@ class Reconciler:
     def report_loss(self, lost: int, exact: bool) -> None:
         """Warn that `lost` records were counted as lost since the previous warning.
 
-        `exact` is False if the sink offset may be lower than the sink's last record.
+        `exact` is False if the sink offset may be lower than the sink's last record. `lost` is then
+        only an upper bound, and the warning says "at most".
         """
         self.exact &= exact
         self._warn(self._describe_loss(lost, self._exact and exact))

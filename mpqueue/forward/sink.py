@@ -60,8 +60,9 @@ class SinkRefused(SinkError):
 class SinkDiscards(SinkRefused):
     """A setting of the sink may have discarded confirmed records.
 
-    The setting can be gone by the next run, so the forwarder applies `distrust` to its saved
-    receipts. The results tell the sink not to assume that readers removed missing records.
+    The operator may remove the setting before the next run, so the forwarder must remember that it
+    existed. It does so by replacing each saved receipt with `distrust(receipt)`. Given such a
+    receipt, the sink no longer assumes that readers removed the missing records.
     """
 
     distrust: Callable[[int], int]
@@ -189,7 +190,8 @@ def open_sink(
     if (plugin := load_plugin(GROUP, scheme)) is not None:
         return plugin(url, options)  # type: ignore[no-any-return]
     known = ", ".join(_MODULES)
-    # In USER:PASSWORD@HOST, the text before the colon is a credential.
+    # Do not show the scheme if the URL looks like USER:PASSWORD@HOST, because the "scheme" is then
+    # the user name.
     shown = "of this URL" if re.match("[^:]*:(?!//).*@", url, re.DOTALL) else repr(scheme)
     raise ValueError(
         f"no sink has the scheme {shown}; use one of {known}, or install a {GROUP} plugin"

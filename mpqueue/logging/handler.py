@@ -132,9 +132,11 @@ class QueueHandler(logging.handlers.QueueHandler):
         self._put(record)
 
     def _must_not_wait(self) -> bool:
-        """Return whether puts can wait, but this thread is the listener that would free the space.
+        """Return whether this thread must ignore the handler's timeout and never wait for space.
 
-        That thread must not take the handler's lock either, because a waiting put holds it.
+        This is true in the thread of the queue's own listener, because only that thread can free
+        space. It must not take the handler's lock either, because a put that waits for space holds
+        that lock. The result is False if the timeout is 0, because no put waits then.
         """
         found = self._timeout and watch.listeners.get(threading.get_ident())
         return bool(found and found[0] == self.queue.uuid)
@@ -235,7 +237,9 @@ class QueueHandler(logging.handlers.QueueHandler):
         causes = None
         try:
             if watch.listeners and (causes := watch.causes(self.queue.uuid)):
-                # The queue's own listener is logging. Allow one round, so that the loop ends.
+                # A handler of this queue's listener is logging into the same queue. Writing the new
+                # record could log another one, and so on forever. To end that loop, mark the new
+                # record as feedback, and drop it if it was itself caused only by feedback.
                 if all(map(records.is_feedback, causes)):
                     self.dropped += 1
                     return

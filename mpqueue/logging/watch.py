@@ -253,7 +253,10 @@ def write(receiver: Any, record: logging.LogRecord) -> None:
 
 
 def replace_record(record: logging.LogRecord) -> None:
-    """Treat `record` as the queued record for the rest of this thread's attempt, if it has one."""
+    """Make `record` the record that this thread's current attempt is writing.
+
+    The call does nothing outside an attempt, or inside a handler.
+    """
     if (attempt := _current()) and not attempt.nested and record is not None:
         attempt.record = record
 
@@ -407,7 +410,11 @@ def is_retried(record: logging.LogRecord) -> bool:
 
 
 def causes(uuid: str) -> list[logging.LogRecord]:
-    """Return the records that this thread is writing or flushing as the listener of a queue."""
+    """Return the queued records that could have caused a log call in this thread.
+
+    These are the records that the thread is now writing or flushing as the listener of the queue
+    `uuid`. In any other thread, the list is empty.
+    """
     listened, batch = listeners.get(threading.get_ident(), ("", []))
     if listened != uuid or (attempt := _current()) is None:
         return []
