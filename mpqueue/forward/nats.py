@@ -397,8 +397,8 @@ class NatsSubject:
 
     def _may_have_lost(self, saved: Receipt) -> bool:
         """Return whether a restart since the receipt was saved may have lost confirmed messages."""
-        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET) A negative receipt without servers says nothing about this stream, so assume a
-        # restart.
+        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
+        # A negative receipt without servers says nothing about this stream, so assume a restart.
         checked = bool(saved.servers) or self.receipt < 0
         restarted = checked and not saved.has_survivor(self._running.ids)
         return restarted and not (drained or self._trusts_removals)
