@@ -49,6 +49,7 @@ def mounted(kind: str, directory: Path) -> Iterator[Path]:
     finally:
         subprocess.run(["umount", point], check=True)
         image.unlink()
+        point.rmdir()
 
 
 def _rates(*puts: Callable[[], object]) -> list[float]:
