@@ -174,7 +174,7 @@ FAMILIES: tuple[Family, ...] = (
     Family("segments_removed", "counter", "Segment files deleted."),
     Family("unreclaimed", "gauge", "Files whose deletion failed and will be retried."),
     Family("keys_remembered", "gauge", "Deduplication keys currently stored."),
-    Family("keys_damaged", "gauge", "Deduplication keys that the last recovery could not read."),
+    Family("keys_corrupt", "gauge", "Deduplication keys that the last recovery could not read."),
     Family("sync_duration_seconds", "histogram", "Duration of flushes to disk."),
     Family("cursor_writes", "counter", "Times acks were written to the cursor file."),
     Family("corrupt_saved", "counter", "Corrupt byte ranges quarantined in corrupt/."),

@@ -136,6 +136,9 @@ class Traced:
 
         Returns:
             The item's sequence number, or None if the item was dropped.
+
+        Raises:
+            Full: No space became available in time. `Queue.put` lists the other errors.
         """
         with self._call("put", "send", trace.SpanKind.PRODUCER) as (span, attributes):
             seq: int | None = self.queue.put(
@@ -166,6 +169,11 @@ class Traced:
 
         Returns:
             The reserved item, or None on timeout. No span is recorded on timeout.
+
+        Raises:
+            Sealed: The queue is sealed or its handle is shut down, and no unacked item remains.
+            Corrupt: Corrupt data was skipped and `on_loss` is not set. Call again to continue.
+            Closed: The consumer is closed.
         """
         items = self._receive(lambda: [consumer.reserve(timeout)], batch=False)
         return items[0] if items else None
@@ -190,6 +198,11 @@ class Traced:
 
         Returns:
             The reserved items, or an empty list on timeout.
+
+        Raises:
+            Sealed: The queue is sealed or its handle is shut down, and no unacked item remains.
+            Corrupt: Corrupt data was skipped and `on_loss` is not set. Call again to continue.
+            Closed: The consumer is closed.
         """
         return self._receive(
             lambda: consumer.reserve_many(n, max_bytes=max_bytes, linger=linger, timeout=timeout),
@@ -240,6 +253,11 @@ class Traced:
         Args:
             item: A reserved item.
             durable: Whether to flush the ack to disk before returning.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
+            ConsumerGone: The consumer is closed or belongs to the parent process.
+            FlushFailed: The ack could not be written to disk.
         """
         self._settle("ack", item, lambda: item.ack(durable))
 
@@ -248,6 +266,9 @@ class Traced:
 
         Args:
             item: A reserved item.
+
+        Raises:
+            StaleItem: The reservation has ended, for example because its lease expired.
         """
         self._settle("nack", item, item.nack)
 

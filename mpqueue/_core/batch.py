@@ -93,6 +93,12 @@ class Batch(Generic[T]):
         Returns:
             The sequence numbers as a range, or as a list if any item has a deduplication key. A
             duplicate has the sequence number of the original item.
+
+        Raises:
+            Full: No space became available in time.
+            TooLarge: An item or the whole batch exceeds a size limit. Nothing is added.
+            Sealed: The queue is sealed or its handle is shut down.
+            Closed: The handle is closed, or the batch belongs to the parent process.
         """
         self._check_process()
         entries = self._entries[:]

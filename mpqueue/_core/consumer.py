@@ -163,6 +163,11 @@ class Consumer(_native.Consumer[T], IterationMixin[T]):
 
         Returns:
             The number of items moved.
+
+        Raises:
+            Full: The queue had no space. Items that were already moved stay there.
+            TooLarge: Some items exceed the current size limits. All others were moved.
+            ConsumerBusy: Another process is consuming or redriving the dead letters.
         """
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 

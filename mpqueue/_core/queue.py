@@ -560,9 +560,10 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         self._set_options(sizing.for_change(to_native(changes), self._options()))
 
     def stats(self) -> Stats:
-        """Return the current statistics.
+        """Read the queue's statistics.
 
-        On a closed handle, this returns the statistics that were saved when close() began.
+        Returns:
+            The current values or, on a closed handle, those that were saved when close() began.
         """
         now = self._stats()
         with suppress(Closed):
@@ -571,7 +572,11 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         return stats_from_native(now)
 
     def members(self) -> list[Member]:
-        """Return the member table, which lists up to `max_members` handles of all processes."""
+        """Read the member table.
+
+        Returns:
+            One entry for each of up to `max_members` handles of all processes.
+        """
         return [member(entry) for entry in self._members()]
 
     # ---- the handle

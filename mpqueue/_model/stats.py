@@ -105,7 +105,7 @@ class Stats:
         segments_removed: Counter of segment files deleted.
         unreclaimed: The number of files whose deletion failed and will be retried.
         keys_remembered: The number of remembered deduplication keys, at most `key_window`.
-        keys_damaged: The number of deduplication keys that the last recovery could not read. A put
+        keys_corrupt: The number of deduplication keys that the last recovery could not read. A put
             with such a key is accepted once more.
         sync_duration_seconds: The distribution of flush durations.
         cursor_writes: Counter of writes of the ack state to disk.
@@ -182,7 +182,7 @@ class Stats:
     segments_removed: int
     unreclaimed: int
     keys_remembered: int
-    keys_damaged: int
+    keys_corrupt: int
     sync_duration_seconds: Histogram
     cursor_writes: int
     corrupt_saved: int

@@ -23,7 +23,7 @@ from typing import Any
 
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._pool.capture import JobOutput
-from mpqueue._pool.monitor import AckGate, Monitor
+from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time, item_name
@@ -58,7 +58,7 @@ class Deliveries:
         consumer: Consumer[Any],
         policy: Policy,
         monitor: Monitor,
-        gate: AckGate,
+        output: OutputRelay,
         summary: Summary,
         stop: Callable[[Exception | None], object],
     ) -> None:
@@ -67,7 +67,7 @@ class Deliveries:
         self._monitor = monitor
         self._summary = summary
         self._stop = stop
-        self._gate = gate
+        self._output = output
         self._options = consumer.queue.options
         # The dead-letter reason of each rejected item for which there was no space, by item ID.
         self._rejected: dict[str, str] = {}
@@ -77,7 +77,7 @@ class Deliveries:
 
     def close(self) -> None:
         """Complete the summary, make the acks durable and release the consumer role."""
-        self.release(self._gate.abandon())
+        self.release(self._output.abandon())
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
                 # next_delay() is called for its side effect: it makes the queue dead-letter the
@@ -157,20 +157,20 @@ class Deliveries:
     def ack(self, items: Items, outputs: Sequence[JobOutput] = ()) -> None:
         """Settle items whose jobs succeeded, as soon as their `outputs` have been delivered."""
         if outputs:
-            self._gate.hold(items, outputs)
+            self._output.submit(items, outputs)
         else:
             self._ack(items)
 
     def settle_deferred(self, signalled: bool) -> bool:
         """Ack the items whose output has been delivered, and return whether any output remains."""
         try:
-            while self._gate.holding and (items := self._gate.take(signalled)):
+            while self._output.pending and (items := self._output.take(signalled)):
                 self._ack(items)
         except Exception as error:
-            self.release(self._gate.abandon())
+            self.release(self._output.abandon())
             # After a signal, the exit status must report the signal rather than the broken pipe.
             self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
-        return self._gate.holding
+        return self._output.pending
 
     def _ack(self, items: Items) -> None:
         with self._handling_errors():
@@ -206,7 +206,7 @@ class Deliveries:
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
-        if not self._gate.captures and _stdout_is_broken():
+        if not self._output.captures and _stdout_is_broken():
             self.release([item])
             self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
             return

@@ -16,18 +16,18 @@ from mpqueue._util import log
 _SHOWN_MAX = 1 << 16
 
 
-class AckGate:
+class OutputRelay:
     """Delivers the output of successful jobs, and delays their acks until it has done so.
 
-    The items that wait for their ack are said to be held by the gate. With this default
-    implementation, jobs write directly to stdout and no item is held.
+    With this default implementation, jobs write directly to stdout, so no item is ever awaiting
+    output.
     """
 
     captures = False
     """Whether the supervisor must collect the stdout of each job."""
 
     @property
-    def holding(self) -> bool:
+    def pending(self) -> bool:
         """Whether any output has not been delivered yet."""
         return False
 
@@ -40,14 +40,11 @@ class AckGate:
         """Return the descriptors that the event loop must watch, with events and callbacks."""
         return ()
 
-    def hold(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
-        """Start to deliver `outputs`, and hold `items` until that is done.
-
-        If there is no output, the items are not held.
-        """
+    def submit(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
+        """Start to deliver `outputs`. Unless there are none, `items` are then awaiting output."""
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
-        """Remove and return the held items whose output has been delivered, so they can be acked.
+        """Remove and return the items whose output has been delivered, so they can be acked.
 
         Raise an exception if the output can never be delivered. `signalled` is true if a shutdown
         was requested.
@@ -55,16 +52,16 @@ class AckGate:
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:
-        """Remove and return all held items."""
+        """Remove and return all items that are awaiting output."""
         return ()
 
 
 class Monitor:
     """Receives the events of a supervisor. This default implementation only logs messages."""
 
-    def ack_gate(self) -> AckGate:
-        """Return the gate for the acks of one run."""
-        return AckGate()
+    def output_relay(self) -> OutputRelay:
+        """Return the relay for the job output of one run."""
+        return OutputRelay()
 
     def output_stalled(self) -> bool:
         """Return whether stdout has stopped accepting data, so that jobs may never finish."""

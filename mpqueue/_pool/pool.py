@@ -17,7 +17,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
-from mpqueue._pool.scheduler import Scheduler, Staffing
+from mpqueue._pool.scheduler import Scheduler, WorkerOptions
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
 
@@ -122,7 +122,7 @@ class WorkerPool(Generic[T]):
         # Name the start method explicitly. After get_context(None), the application could no longer
         # call set_start_method().
         method = start_method or multiprocessing.get_start_method(allow_none=True)
-        self._staffing = Staffing(
+        self._options = WorkerOptions(
             multiprocessing.get_context(method or multiprocessing.get_all_start_methods()[0]),
             processes or len(os.sched_getaffinity(0)),
             max_tasks_per_worker or math.inf,
@@ -177,9 +177,7 @@ class WorkerPool(Generic[T]):
             raise RuntimeError("the pool is already running; call run() from only one thread")
         try:
             policy = dataclasses.replace(self._policy, until_empty=until_empty)
-            scheduler = Scheduler(
-                self._application, self._staffing, policy, monitor, self._shutdown
-            )
+            scheduler = Scheduler(self._application, self._options, policy, monitor, self._shutdown)
             scheduler.run()
             return scheduler
         finally:

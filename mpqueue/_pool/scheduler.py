@@ -52,7 +52,7 @@ _SLOW_SUBPROCESSES = (
 
 
 @dataclass(frozen=True)
-class Staffing:
+class WorkerOptions:
     """How worker processes are started and retired."""
 
     context: Any  # A multiprocessing context.
@@ -66,14 +66,14 @@ class Scheduler(Supervisor):
     def __init__(
         self,
         application: Application,
-        staffing: Staffing,
+        options: WorkerOptions,
         policy: Policy,
         monitor: Monitor,
         shutdown: Shutdown,
     ) -> None:
         super().__init__(application.queue, policy, monitor, shutdown)
         self._application = application
-        self._staffing = staffing
+        self._options = options
         self._workers: list[Worker] = []
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
         self._batch_size = 1
@@ -103,7 +103,7 @@ class Scheduler(Supervisor):
                 yield from worker.stdout.poll_targets()
 
     def next_deadline(self) -> float:
-        if len(self._workers) < self._staffing.processes and not self.stopping:
+        if len(self._workers) < self._options.processes and not self.stopping:
             return 0.0
         recalls = (each.sent_at + RECALL_SECONDS for each in self.busy() if not each.recalled)
         return min(super().next_deadline(), self._next_exit_check(), *recalls)
@@ -176,14 +176,14 @@ class Scheduler(Supervisor):
                 self._quit(worker)
         # Start at most one worker per step of the event loop. Starting many at once would keep the
         # loop from enforcing timeouts.
-        if len(self._workers) < self._staffing.processes and not self.stopping:
+        if len(self._workers) < self._options.processes and not self.stopping:
             self._start_worker()
 
     def _receive(self, worker: Worker) -> None:
         for report in worker.channel.receive():
             if report.kind == "ready":
                 worker.ready, self._killed_starts = True, 0
-                self.gate.hold((), worker.outputs(1))
+                self.output.submit((), worker.outputs(1))
             elif report.kind == "start_failed":
                 error = WorkerStartError(report.cause)
                 if report.details:
@@ -214,7 +214,7 @@ class Scheduler(Supervisor):
         with contextlib.suppress(MpqueueError):
             stats, busy = self.queue.stats(), self.busy()
             progress = progress_of(stats)
-            has_spare = len(busy) < self._staffing.processes and not self.stopping
+            has_spare = len(busy) < self._options.processes and not self.stopping
             can_start = has_spare and stats.ready_items + stats.delayed_items > 0
             can_ack = stats.reserved_items > len(busy)
             if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
@@ -246,15 +246,15 @@ class Scheduler(Supervisor):
     # ---- starting and ending workers
 
     def _start_worker(self) -> None:
-        staffing = self._staffing
+        options = self._options
         try:
             self._workers.append(
-                Worker(staffing.context, self._application, staffing.max_tasks, self.gate.captures)
+                Worker(options.context, self._application, options.max_tasks, self.output.captures)
             )
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             self.stop(
                 WorkerStartError(
-                    f"the {staffing.context.get_start_method()!r} start method cannot pickle the "
+                    f"the {options.context.get_start_method()!r} start method cannot pickle the "
                     f"handler, initializer or codec: {error}. Functions must be defined at the "
                     "top level of a module"
                 )
@@ -290,7 +290,7 @@ class Scheduler(Supervisor):
                 self._start_failed(code, cause)
             rest = worker.stdout.finish() if worker.stdout else []
             if worker.quitting and not failure:
-                self.gate.hold((), rest)
+                self.output.submit((), rest)
             else:
                 self.monitor.show_failed(rest)
 
@@ -325,7 +325,7 @@ class Scheduler(Supervisor):
         # the application. Stop the pool after any other exit, or if workers are killed repeatedly,
         # as happens when loading the application exhausts the memory.
         self._killed_starts += 1
-        limit = KILLED_STARTS * self._staffing.processes
+        limit = KILLED_STARTS * self._options.processes
         if code not in (-signal.SIGKILL, -signal.SIGTERM) or self._killed_starts >= limit:
             text = f"a worker process died while it was starting ({cause}); see its output"
             self.stop(WorkerStartError(text))

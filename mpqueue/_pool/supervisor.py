@@ -71,7 +71,7 @@ class Supervisor(ABC):
         self.queue = queue
         self.policy = policy
         self.monitor = monitor
-        self.gate = monitor.ack_gate()
+        self.output = monitor.output_relay()
         self.shutdown = shutdown
         self.summary = Summary()
         self.stopping = False
@@ -152,7 +152,7 @@ class Supervisor(ABC):
         if self.has_role:
             deferred = self._awaits_output(now)
             wake_at = self.monitor.update(self.summary)
-            exhausted = not (self.stopping or self.gate.full) and self.dispatch()
+            exhausted = not (self.stopping or self.output.full) and self.dispatch()
         if deferred:
             wake_at = min(wake_at, now + _DEFERRED_POLL_S)
         elif not self.busy() and (
@@ -184,7 +184,7 @@ class Supervisor(ABC):
                 self.stop(busy)
             return False
         self.deliveries = Deliveries(
-            consumer, self.policy, self.monitor, self.gate, self.summary, self.stop
+            consumer, self.policy, self.monitor, self.output, self.summary, self.stop
         )
         self.has_role = True
         self.monitor.started()
@@ -197,7 +197,7 @@ class Supervisor(ABC):
         wakeup = (self.shutdown.fileno(), select.POLLIN, self.shutdown.clear)
         for descriptor, events, callback in (
             wakeup,
-            *self.gate.poll_targets(),
+            *self.output.poll_targets(),
             *self.poll_targets(),
         ):
             poller.register(descriptor, events)

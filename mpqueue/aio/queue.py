@@ -299,11 +299,19 @@ class AsyncQueue(Generic[T]):
         await self._threads.start(self.queue.flush)
 
     async def seal(self) -> None:
-        """Reject further puts from all processes. ``async for`` ends once the queue is drained."""
+        """Reject further puts from all processes. ``async for`` ends once the queue is drained.
+
+        Raises:
+            Closed: This handle is closed.
+        """
         await self._threads.start(self.queue.seal)
 
     async def unseal(self) -> None:
-        """Accept items again after `seal()`. The change is durable on return."""
+        """Accept items again after `seal()`. The change is durable on return.
+
+        Raises:
+            Closed: This handle is closed.
+        """
         await self._threads.start(self.queue.unseal)
 
     # ---- consuming

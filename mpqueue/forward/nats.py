@@ -436,11 +436,11 @@ class NatsSubject:
         if self._may_have_lost(saved):
             await self._running.await_all()  # The server that kept running may answer last.
         strict = self._may_have_lost(saved)
-        damaged = strict and await self._find_damage()
+        corrupt = strict and await self._find_corruption()
         last = await self._message(subject=self._subject)
         found, receipt = await self._follow_chain(last, saved, strict)
         if last is None or not (
-            limits := await self._limits_of_chain(last, saved, strict, damaged)
+            limits := await self._limits_of_chain(last, saved, strict, corrupt)
         ):
             return found, receipt
         offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
@@ -448,7 +448,7 @@ class NatsSubject:
         self._repair_until = max(self._repair_until, end, found or end, self._offset(last))
         return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
 
-    async def _find_damage(self) -> bool:
+    async def _find_corruption(self) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
 
         A restarted server discovers lost messages only when they are read, so this method reads the
@@ -500,7 +500,7 @@ class NatsSubject:
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
     async def _limits_of_chain(
-        self, last: Any, saved: Receipt, strict: bool, damaged: bool
+        self, last: Any, saved: Receipt, strict: bool, corrupt: bool
     ) -> list[tuple[Offset, int]]:
         """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
 
@@ -530,7 +530,7 @@ class NatsSubject:
         # `undone` means that resent messages had filled a gap and are now gone: the subject ends
         # before the receipt's sequence number, but still has the confirmed offset.
         undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
-        gap = (_NO_OFFSET, 0) if damaged else None
+        gap = (_NO_OFFSET, 0) if corrupt else None
         if not gap and (strict or not self._readers_remove):
             doubt = strict or (restarted and saved.created and saved.drained != hash_offset(end))
             removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS

@@ -112,7 +112,7 @@ class Servers:
 async def find_unreadable(
     request: Callable[..., Awaitable[Any]], first: int, last: int
 ) -> set[int]:
-    """Read the messages that a power cut can have damaged, and return the missing numbers.
+    """Read the messages that a power cut can have corrupted, and return the missing numbers.
 
     These are the messages from `first` to `last` that were stored shortly before `last`. If there
     are very many, an evenly spaced sample is read. A sample is useful because reading one message

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from mpqueue.reader.control import Control, Member
 from mpqueue.reader.files import Cursor, Finding, Meta
-from mpqueue.reader.inspect import Counts, Inspection, Record, inspect
+from mpqueue.reader.inspect import Counts, Inspection, QueueRecord, inspect
 from mpqueue.reader.verify import Report, SegmentCount, verify
 
 __all__ = [
@@ -22,7 +22,7 @@ __all__ = [
     "Inspection",
     "Member",
     "Meta",
-    "Record",
+    "QueueRecord",
     "Report",
     "SegmentCount",
     "inspect",

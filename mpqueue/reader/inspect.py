@@ -35,7 +35,7 @@ _MOVE_PASSES = 8
 _BODY_HASH = struct.Struct("<40xQ").unpack_from
 
 
-class Record(NamedTuple):
+class QueueRecord(NamedTuple):
     """An item as it is stored in a segment file.
 
     Attributes:
@@ -216,7 +216,9 @@ class Inspection:
             tally.add(frame)
         return tally.counts(self.acks.resolved_in_window())
 
-    def items(self, from_seq: int | None = None, unacked_only: bool = True) -> Iterator[Record]:
+    def items(
+        self, from_seq: int | None = None, unacked_only: bool = True
+    ) -> Iterator[QueueRecord]:
         """Yield the intact items in sequence order. By default, resolved items are omitted.
 
         Items that fail their checksum are skipped. The unresolved ones are counted in `unreadable`,
@@ -238,7 +240,9 @@ class Inspection:
         if unacked_only and self.source.control is not None:
             yield from self._moved_items(self.source.control, from_seq or 0, seen)
 
-    def _moved_items(self, before: Control, from_seq: int, seen: array[int]) -> Iterator[Record]:
+    def _moved_items(
+        self, before: Control, from_seq: int, seen: array[int]
+    ) -> Iterator[QueueRecord]:
         """Yield the items that a running consumer moved to the end of the queue during the scan.
 
         `before` is the snapshot that the scan used. `seen` has the hashes of the IDs that were
@@ -259,7 +263,7 @@ class Inspection:
                         yield record
                 before = after
 
-    def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[Record]:
+    def _records(self, scan: Scan, from_seq: int, unacked_only: bool) -> Iterator[QueueRecord]:
         """Yield the intact items that `scan` finds, and set `unreadable`."""
         # This loop runs for every item of an export, so it avoids calls in the common case.
         segment = None
@@ -301,7 +305,7 @@ class Inspection:
                     continue
                 if epoch != prefix_epoch:
                     prefix, prefix_epoch = f"{self.meta.uuid_in(epoch)}:{epoch}:", epoch
-                record = new(Record, (
+                record = new(QueueRecord, (
                     seq, epoch, f"{prefix}{seq}", put_at / 1e9, None, counted.get(seq, 0), {}, body,
                     "resolved" if resolved else "ready", generation, offset, {},
                 ))  # fmt: skip
@@ -312,7 +316,7 @@ class Inspection:
                 segment.close()
         self.unreadable = self._still_unresolved(unreadable)
 
-    def _with_metadata(self, plain: Record, frame: Frame) -> Record:
+    def _with_metadata(self, plain: QueueRecord, frame: Frame) -> QueueRecord:
         """Return a copy of `plain` with its original ID, due time, attempts and headers.
 
         They come from the frame's state word and from its metadata bytes, which are at the start of
@@ -322,7 +326,7 @@ class Inspection:
         origin = entries.get(layout.EXT_ORIGIN, b"")
         found = mark.decode(frame.state)
         due = (found and found.due) or extension.integer(entries, layout.EXT_NOT_BEFORE)
-        return Record(
+        return QueueRecord(
             plain.seq,
             plain.epoch,
             extension.unpack_origin(origin) if len(origin) == 32 else plain.id,

@@ -63,7 +63,7 @@ class SegmentState(NamedTuple):
     - "written": producers are appending to it.
     - "prepared": it is preallocated for future puts.
     - "kept": it was reclaimed, and its file is kept for reuse.
-    - "damaged": it is corrupt and will not be reused.
+    - "corrupt": it contains corrupt data and will not be reused.
     """
 
     generation: int
@@ -248,7 +248,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
 
     def state(generation: int, size: int) -> str:
         if size & _CORRUPT:
-            return "damaged"
+            return "corrupt"
         if generation >= tail:
             return "written" if generation == tail else "prepared"
         if generation < window:
@@ -297,11 +297,11 @@ def _member_stats(view: Inspection, control: Control) -> dict[str, Any]:
 def _keys(control: Control, window: int | None) -> dict[str, int]:
     """Return the numbers of stored and corrupt deduplication keys."""
     if not window:
-        return {"keys_remembered": 0, "keys_damaged": 0}
+        return {"keys_remembered": 0, "keys_corrupt": 0}
     values = control.values
     offset = layout.keys_offset(values["attempts_offset"], values["window_items"])
     keys = layout.DEDUP_RING.unpack(control.raw, offset)
-    return {"keys_remembered": min(keys["count"], window), "keys_damaged": keys["corrupt"]}
+    return {"keys_remembered": min(keys["count"], window), "keys_corrupt": keys["corrupt"]}
 
 
 def _disk_bytes(path: Path) -> int:

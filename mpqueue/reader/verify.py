@@ -88,17 +88,12 @@ class Report(NamedTuple):
             "uuid": self.uuid,
             "live_control": self.trusted,
             "deep": self.deep,
-            "damage": self.corrupt,
-            "counts": counts_as_dict(self.counts),
+            "corrupt": self.corrupt,
+            "counts": self.counts._asdict(),
             "stated": dict(self.stated),
-            "segments": [counts_as_dict(segment) for segment in self.segments],
+            "segments": [segment._asdict() for segment in self.segments],
             "findings": [finding._asdict() for finding in self.findings],
         }
-
-
-def counts_as_dict(counts: Counts | SegmentCount) -> dict[str, int]:
-    """Return the counts under the names that JSON output uses."""
-    return {"damaged" if name == "corrupt" else name: n for name, n in counts._asdict().items()}
 
 
 def _dead_letters(path: Path, deep: bool, sample: bool) -> tuple[list[Finding], int]:

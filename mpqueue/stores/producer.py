@@ -114,7 +114,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     ) -> int | None:
         """Put one item. Unless the policy is "none", the item is durable on return.
 
-        See `mpqueue.Queue.put` for the arguments.
+        Args:
+            item: The value to encode, or bytes if the queue has no codec.
+            block: Whether to wait for space if the queue is full.
+            timeout: Seconds to wait for space. None waits forever.
+            on_full: With "drop", a full queue discards the item instead of raising `Full`. The put
+                then waits for space only if `timeout` is given.
+            headers: Strings that are delivered with the item.
+            key: A deduplication key. This requires the `key_window` option.
+            delay: Seconds before the item can be delivered.
 
         Returns:
             The sequence number, or None if ``on_full="drop"`` discarded the item. A duplicate is

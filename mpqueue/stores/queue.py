@@ -213,10 +213,13 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     # ---- consuming
 
     def consumer(self, wait: float | None = None) -> StoreConsumer[T]:
-        """Open and return the queue's consumer. Only one can be open at a time.
+        """Open the queue's consumer. Only one can be open at a time.
 
         Args:
             wait: Seconds to wait for another consumer to close. None does not wait.
+
+        Returns:
+            The open consumer.
 
         Raises:
             ConsumerBusy: Another consumer is still open.

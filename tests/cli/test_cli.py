@@ -228,8 +228,8 @@ def test_corruption_is_reported_skipped_and_repaired(run: Run, path: str) -> Non
     assert run("get", path).stdout == b"0\n"
     corrupt_item(path, 1)
     report = json.loads(run("verify", path, "--deep", "--json", code=5).stdout)
-    assert report["damage"]
-    assert report["counts"]["damaged"] == 1
+    assert report["corrupt"]
+    assert report["counts"]["corrupt"] == 1
     assert b"CORRUPT" in run("verify", path, "--deep", code=5).stdout
     assert len(run("export", path, code=5).stdout.splitlines()) == 3
     assert len(run("peek", path, "-n", "9", code=5).stdout.splitlines()) == 3
@@ -257,7 +257,7 @@ def test_doctor_reports_findings_and_detects_corruption(run: Run, path: str) -> 
     advice = json.loads(run("doctor", path, "--json").stdout)
     topics = {entry["topic"] for entry in advice["findings"]}
     assert {"filesystem", "semaphore", "members", "limits", "losses", "backlog", "disk"} <= topics
-    assert not advice["damage"]
+    assert not advice["corrupt"]
     meta = Path(path) / "meta"
     data = bytearray(meta.read_bytes())
     data[100] ^= 1

@@ -12,7 +12,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.exceptions import CodecError
-from mpqueue.reader import Record, inspect
+from mpqueue.reader import QueueRecord, inspect
 
 EXAMPLES = """
 mpqueue peek jobs
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
     return code if shown else exit_codes.EMPTY
 
 
-def _line(record: Record) -> str:
+def _line(record: QueueRecord) -> str:
     body = record.body
     age = human_time(max(0.0, time.time() - record.enqueued_at))
     text = body[:60].decode("utf-8", "backslashreplace")

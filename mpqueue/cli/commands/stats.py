@@ -15,7 +15,6 @@ from mpqueue.cli.monitor import sampling
 from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.reader import inspect
 from mpqueue.reader.stats import read_floor, read_members, read_stats
-from mpqueue.reader.verify import counts_as_dict
 
 EXAMPLES = """\
 mpqueue stats spool
@@ -156,7 +155,7 @@ def _read_files(path: str, open_error: OSError) -> tuple[mpqueue.Stats | None, d
         output.report(f"cannot recover the queue ({open_error}); counting the items in its files")
         return None, {
             **view.counters,
-            **counts_as_dict(view.counts()),
+            **view.counts()._asdict(),
             "floor": read_floor(view),
             "options": dict(view.options),
             "attached": [

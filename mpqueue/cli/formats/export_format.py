@@ -20,7 +20,7 @@ from typing import Any
 
 from mpqueue._model import extension, layout
 from mpqueue.cli.formats import framing
-from mpqueue.reader.inspect import Record
+from mpqueue.reader.inspect import QueueRecord
 
 KEY_WINDOW = 100_000
 """The key_window of a queue that `import` creates, unless MPQUEUE_KEY_WINDOW is set."""
@@ -50,7 +50,7 @@ def encoder(form: str, uuid: str, codec: str) -> framing.Encoder:
     return framing.encoder(form, uuid, codec=codec)
 
 
-def _full_frame(uuid: str, codec: str, record: Record, body: bytes) -> bytes:
+def _full_frame(uuid: str, codec: str, record: QueueRecord, body: bytes) -> bytes:
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),

@@ -469,7 +469,7 @@ def location_of(item: Any, uuid: str) -> str:
 
 
 def encoder(form: str, uuid: str, **fields: str) -> Encoder:
-    """Return a function that formats an Item or a Record of the queue `uuid` with a given body.
+    """Return a function that formats an Item or QueueRecord of the queue `uuid` with a given body.
 
     `fields` are added to every JSON line.
     """
@@ -491,7 +491,7 @@ def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
     def encode(item: Any, body: bytes) -> bytes:
         headers = item.headers
         before = after = ""
-        # A Record has `due_at`, but a delivered Item does not.
+        # A QueueRecord has `due_at`, but a delivered Item does not.
         if (due_at := getattr(item, "due_at", None)) is not None:
             before = f', "due_at": {due_at!r}'
         entries = getattr(item, "extension", None)

@@ -55,7 +55,7 @@ _CELLS = {
     "written": "--e",
     "prepared": "--b",
     "kept": "--line",
-    "damaged": "--bad",
+    "corrupt": "--bad",
 }
 _CELLS_MAX = 1024
 _SAVED = re.compile(r"(\d{20})-segment-(\d{12})(?:-offset-(\d{10}))?")

@@ -35,7 +35,7 @@ SEGMENT_LABELS = {
     "written": "being written",
     "prepared": "preallocated",
     "kept": "kept for reuse",
-    "damaged": "corrupt",
+    "corrupt": "corrupt",
     "free": "free",
 }
 NOT_LIVE = "no live statistics, because the queue has not been opened since a reboot or copy"

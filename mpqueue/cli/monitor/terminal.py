@@ -31,7 +31,7 @@ CELLS = {
     "written": ("w", "green"),
     "prepared": ("p", "dim"),
     "kept": ("k", "dim"),
-    "damaged": ("!", "red"),
+    "corrupt": ("!", "red"),
     "free": (".", "dim"),
 }
 """The symbol and style for each state in the segment map."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mpqueue._core.dead_letters import DeadLetter
     from mpqueue.codecs import Aes, Codec
     from mpqueue.codecs.fields import FieldCipher
-    from mpqueue.reader import Inspection, Record
+    from mpqueue.reader import Inspection, QueueRecord
 
 _AES = "+aes"
 
@@ -188,7 +188,7 @@ def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, obje
     return {"ciphertext": True} if decryptor is None else {"codec": name}
 
 
-def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> bytes:
+def decrypted_body(record: QueueRecord | DeadLetter, decryptor: Decryptor | None) -> bytes:
     """Decrypt and return the record's body, or return it as stored if `decryptor` is None.
 
     Raises CodecError if the body cannot be decrypted.
@@ -201,7 +201,7 @@ def decrypted_body(record: Record | DeadLetter, decryptor: Decryptor | None) -> 
         raise CodecError(f"item {record.id} cannot be decrypted: {error}") from None
 
 
-def decrypted(record: Record, decryptor: Decryptor | None) -> Record:
+def decrypted(record: QueueRecord, decryptor: Decryptor | None) -> QueueRecord:
     """Return the record with its body, deduplication key and failure reasons decrypted.
 
     The record is unchanged if `decryptor` is None. A deduplication key that cannot be decrypted is

@@ -25,7 +25,7 @@ from typing import Any
 from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
-from mpqueue._pool.monitor import AckGate
+from mpqueue._pool.monitor import OutputRelay
 from mpqueue.cli.support import pipe_format, stdout_pipe
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.watchdog import watchdog
@@ -38,8 +38,8 @@ _PENDING_OUTPUTS = 1000
 _ORDINARY = "ordinary"
 
 
-class StdoutRelay(AckGate):
-    """Forwards the output of jobs, and holds their items until it has been delivered."""
+class StdoutRelay(OutputRelay):
+    """Forwards the output of jobs, and delays their acks until it has been delivered."""
 
     captures = True
 
@@ -47,7 +47,7 @@ class StdoutRelay(AckGate):
         self._reader = reader
         self._report = report
         self._form: str | None = None  # The reader's format, _ORDINARY, or None if unknown.
-        # The outputs that remain to be written, each with the items to ack afterward. If hold()
+        # The outputs that remain to be written, each with the items to ack afterward. If submit()
         # receives several outputs, it attaches all of their items to the last one.
         self._pending: deque[tuple[JobOutput, Items]] = deque()
         self._pending_bytes = 0
@@ -61,7 +61,7 @@ class StdoutRelay(AckGate):
         reader.announce(pipe_format.JOBS)
 
     @property
-    def holding(self) -> bool:
+    def pending(self) -> bool:
         return bool(self._pending or self._sent)
 
     @property
@@ -72,7 +72,7 @@ class StdoutRelay(AckGate):
         if self._blocked:
             yield self._reader.descriptor, select.POLLOUT, self._pump
 
-    def hold(self, items: Items, outputs: Sequence[JobOutput]) -> None:
+    def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
         for output in outputs:
             self._pending.append((output, items if output is outputs[-1] else ()))
             self._pending_bytes += output.size
@@ -88,7 +88,7 @@ class StdoutRelay(AckGate):
         while self._sent and self._sent[0][0] <= delivered and not watchdog.stdout_stalled:
             items += self._sent.popleft()[1]
             self._stop_by = math.inf
-        if items or not self.holding:
+        if items or not self.pending:
             return items
         now = time.monotonic()
         if signalled:
@@ -103,11 +103,11 @@ class StdoutRelay(AckGate):
         return ()
 
     def abandon(self) -> Items:
-        held = [item for _, items in (*self._sent, *self._pending) for item in items]
+        awaiting = [item for _, items in (*self._sent, *self._pending) for item in items]
         self._sent.clear()
         self._pending.clear()
         self._pending_bytes, self._blocked = 0, False
-        return held
+        return awaiting
 
     def _fail(self, error: Exception) -> None:
         # Once `_error` is set, nothing more is written. The last job's output may be incomplete,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 
-from mpqueue._pool.monitor import AckGate, Monitor
+from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
 from mpqueue.cli.support import arguments, stdout_pipe
@@ -61,11 +61,11 @@ class ServiceMonitor(Monitor):
     def __init__(self) -> None:
         self._notifier = Notifier()
 
-    def ack_gate(self) -> AckGate:
+    def output_relay(self) -> OutputRelay:
         with contextlib.suppress(OSError, ValueError):  # stdout may have no descriptor.
             if (reader := stdout_pipe.Reader()).is_pipe:
                 return StdoutRelay(reader, self.report)
-        return AckGate()
+        return OutputRelay()
 
     def output_stalled(self) -> bool:
         return watchdog.stdout_stalled

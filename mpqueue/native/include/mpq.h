@@ -640,7 +640,7 @@ struct mpq_stats { /* the fields are not read atomically as a group */
     uint64_t duplicate_items; /* puts skipped by deduplication */
     /* The number of deduplication keys in the window, and the number of corrupt key records that
      * the last recovery found. */
-    uint64_t keys_remembered, keys_damaged;
+    uint64_t keys_remembered, keys_corrupt;
     uint64_t resolved_items, resolved_bytes;
     uint64_t depth; /* enqueued - resolved */
     uint64_t backlog_bytes;

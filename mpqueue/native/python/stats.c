@@ -25,7 +25,7 @@ static const struct field stats_fields[] = {
     STAT(dropped_items),
     STAT(duplicate_items),
     STAT(keys_remembered),
-    STAT(keys_damaged),
+    STAT(keys_corrupt),
     STAT(resolved_items),
     STAT(resolved_bytes),
     STAT(depth),

@@ -228,7 +228,7 @@ static void fill(struct mpq_queue *queue, struct mpq_stats *stats)
     if (queue->dedup != NULL) {
         stats->keys_remembered =
             mpq_min64(mpq_load(queue->dedup->count), queue->initial_options.key_window);
-        stats->keys_damaged = mpq_load(queue->dedup->corrupt);
+        stats->keys_corrupt = mpq_load(queue->dedup->corrupt);
     }
     stats->sealed = mpq_load(control->sealed);
     stats->poison_errno = mpq_load(control->poison_errno);

@@ -57,9 +57,9 @@ void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_
             failed("a key is accepted twice", id, seq);
     }
     if (now.file_fault < 0 && !now.redelivers[QUEUE] &&
-        (stats.keys_damaged > 1 || forgotten > stats.keys_damaged))
+        (stats.keys_corrupt > 1 || forgotten > stats.keys_corrupt))
         failed("more than one key was lost, or the loss was not counted", forgotten,
-               stats.keys_damaged);
+               stats.keys_corrupt);
     if (put_key(queue, ITEMS) <= contents->last_seq)
         failed("a new key was treated as a duplicate", 0, 0);
     const uint64_t accepted = mpq_tail_read(queue->control).next_seq - before;

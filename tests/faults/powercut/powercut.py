@@ -195,7 +195,7 @@ def _verdict(path: str) -> str:
         f"{found.file}: {found.message}" for found in report.findings if found.severity != "note"
     ]
     if report.corrupt or bad:
-        return "verify: " + "; ".join(bad or ["damage"])
+        return "verify: " + "; ".join(bad or ["corruption"])
     return "clean"
 
 

@@ -675,7 +675,7 @@ def test_a_receipt_from_before_a_power_cut_does_not_hide_the_loss_of_a_later_bat
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1 << 18, 16], ids=["headers", "one body"])
-def test_damage_that_the_server_finds_only_on_reading_is_detected(
+def test_corruption_that_the_server_finds_only_on_reading_is_detected(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, size: int
 ) -> None:
     items = [b"%03d" % number + b"x" * 100_000 for number in range(170)]
@@ -733,7 +733,7 @@ def test_a_user_who_cannot_identify_the_replicas_is_refused(
         assert "1 sent" in forward_once(url, "--allow-weak")
 
 
-@pytest.mark.parametrize("gone", [[], [1]], ids=["intact", "damaged"])
+@pytest.mark.parametrize("gone", [[], [1]], ids=["intact", "corrupt"])
 @pytest.mark.parametrize("cover", ["other sink", "max_age"])
 def test_neither_another_sink_nor_an_accepted_limit_hides_a_loss_at_a_restart(
     nats: Nats,

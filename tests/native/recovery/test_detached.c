@@ -110,12 +110,12 @@ static void overwrite(uint64_t offset, size_t bytes)
     CHECK(close(fd) == 0);
 }
 
-enum damage { DELETED, TRUNCATED, HEADERS, BODY, RESOLVED_ITEM, DAMAGES };
+enum corruption { DELETED, TRUNCATED, HEADERS, BODY, RESOLVED_ITEM, CORRUPTIONS };
 
 /* Corrupts the first segment, and returns the number of held items that this destroys. */
-static uint32_t corrupt(enum damage damage)
+static uint32_t corrupt(enum corruption corruption)
 {
-    switch (damage) {
+    switch (corruption) {
     case DELETED: CHECK(unlink(FIRST_SEGMENT) == 0); return 3;
     case TRUNCATED: CHECK(truncate(FIRST_SEGMENT, 0) == 0); return 3;
     case HEADERS: overwrite(held[0] * EXTENT, 2 * EXTENT); return 2;
@@ -126,7 +126,7 @@ static uint32_t corrupt(enum damage damage)
 
 static void the_consumer_counts_lost_held_items_exactly_once(void)
 {
-    for (unsigned round = 0; round < 2 * DAMAGES; round++) {
+    for (unsigned round = 0; round < 2 * CORRUPTIONS; round++) {
         prepare();
         const uint32_t lost = corrupt(round / 2);
         if (round % 2 != 0)
@@ -145,16 +145,17 @@ static void the_consumer_counts_lost_held_items_exactly_once(void)
 static void repair_counts_lost_held_items_exactly_once(void)
 {
     const struct mpq_call call = FOREVER;
-    for (unsigned damage = 0; damage < DAMAGES; damage++) {
+    for (unsigned corruption = 0; corruption < CORRUPTIONS; corruption++) {
         prepare();
-        const uint32_t lost = corrupt(damage);
+        const uint32_t lost = corrupt(corruption);
         for (int round = 0; round < 3; round++) { /* a dry run, the repair, and a second repair */
             struct mpq_repair_report report;
             CHECK_STATUS(mpq_repair_queue(fixture.path, &table, round == 0, &call, &report, &error),
                          MPQ_OK, error);
             CHECK_EQ(report.lost_items, round < 2 ? lost : 0);
             CHECK_EQ(report.items, HELD - lost);
-            CHECK(round == 2 || (damage != HEADERS && damage != BODY) || report.quarantined == 1);
+            CHECK(round == 2 || (corruption != HEADERS && corruption != BODY) ||
+                  report.quarantined == 1);
         }
         attach();
         drain(lost);

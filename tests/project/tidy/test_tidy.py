@@ -11,7 +11,7 @@ import pytest
 
 import mpqueue
 from mpqueue.cli import SUBCOMMANDS
-from mpqueue.reader import Counts, Record
+from mpqueue.reader import Counts, QueueRecord
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = ("mpqueue", "tests", "stress", "benchmarks", "docs", ".ci")
@@ -128,7 +128,7 @@ RECORDS = [
     mpqueue.Repair,
     mpqueue.Stats,
     Counts,
-    Record,
+    QueueRecord,
     *(PUBLIC[name] for name in mpqueue.exceptions.__all__),
 ]
 

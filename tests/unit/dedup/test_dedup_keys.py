@@ -232,7 +232,7 @@ def test_keys_outlive_their_frames(
         reboot(monkeypatch, boot)
         q = open_queue()
         assert {key: q.put(b"", key=key) for key in kept} == kept
-        assert (q.stats().keys_remembered, q.stats().keys_damaged) == (50, 0)
+        assert (q.stats().keys_remembered, q.stats().keys_corrupt) == (50, 0)
         q.close()
     assert not verify(spool).corrupt
     q = open_queue()
@@ -285,7 +285,7 @@ def test_corrupt_dedup_file_is_reported_and_loses_only_the_affected_keys(
     reboot(monkeypatch, "second")
     q = open_queue()
     stats = q.stats()
-    assert (stats.keys_remembered, stats.keys_damaged) == (49, 1)
+    assert (stats.keys_remembered, stats.keys_corrupt) == (49, 1)
     again = [q.put(b"", key=f"k{n}") for n in range(1, 50)]
     assert again == seqs[1:]
     assert q.put(b"", key="k0") > max(seqs)
@@ -294,7 +294,7 @@ def test_corrupt_dedup_file_is_reported_and_loses_only_the_affected_keys(
     assert any("missing" in finding.message for finding in verify(spool).findings)
     reboot(monkeypatch, "third")
     q = open_queue()
-    assert q.stats().keys_damaged == 1
+    assert q.stats().keys_corrupt == 1
     assert file.stat().st_size == len(raw)
     assert q.put(b"", key="k49") > max(seqs), "the key must be lost with its frame and file"
     assert q.put(b"", key="k0") < q.stats().next_seq

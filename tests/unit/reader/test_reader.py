@@ -477,7 +477,7 @@ def test_poison_and_unknown_files_are_reported(image: Image) -> None:
     assert report.corrupt
     assert any("poisoned" in finding.message for finding in report.findings)
     assert any(finding.file == "notes.txt" for finding in report.findings)
-    assert report.as_dict()["damage"] is True
+    assert report.as_dict()["corrupt"] is True
 
 
 def test_nothing_is_written(image: Image) -> None:

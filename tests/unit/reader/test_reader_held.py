@@ -13,7 +13,7 @@ import pytest
 
 import mpqueue
 from mpqueue._model import layout
-from mpqueue.reader import Record, inspect, verify
+from mpqueue.reader import QueueRecord, inspect, verify
 from mpqueue.reader.segment import SegmentFile, list_segments
 from mpqueue.reader.stats import read_floor, read_segments, read_stats
 from reader_image import Image, entry, flip, headers_entry
@@ -27,14 +27,14 @@ BACKGROUND = {
 }
 
 
-def records(path: Path) -> dict[bytes, Record]:
+def records(path: Path) -> dict[bytes, QueueRecord]:
     with inspect(path) as view:
         found = list(view.items())
         assert view.unreadable == 0
     return {record.body[:8]: record for record in found}
 
 
-def is_delayed(record: Record) -> bool:
+def is_delayed(record: QueueRecord) -> bool:
     return (record.due_at or 0) > time.time()
 
 
@@ -119,7 +119,7 @@ def test_reader_and_core_agree_after_random_holds_retries_and_rebuilds(
 
 
 @pytest.fixture
-def held(spool: Path) -> list[Record]:
+def held(spool: Path) -> list[QueueRecord]:
     """Create a queue with two held items in each of two detached segments, and one ready item."""
     options = {**SMALL, "keep_segments": 0}  # Otherwise, timing decides which files remain.
     with mpqueue.Queue(spool, **options) as queue, queue.consumer() as consumer:
@@ -147,7 +147,7 @@ def drain(path: Path) -> tuple[list[int], int]:
 @pytest.mark.parametrize("then", ["open", "reboot", "repair"])
 @pytest.mark.parametrize("target", ["file", "header", "mark", "body"])
 def test_destroyed_held_items_are_lost(
-    spool: Path, held: list[Record], target: str, then: str
+    spool: Path, held: list[QueueRecord], target: str, then: str
 ) -> None:
     victim, survivors = held[1], held[2:] if target == "file" else [held[0], *held[2:]]
     segment = spool / layout.segment_name(victim.generation)
@@ -176,7 +176,7 @@ def test_destroyed_held_items_are_lost(
 
 @pytest.mark.parametrize("names", ["cursor control", "cursor inode", "meta", "meta cursor control"])
 def test_held_items_survive_the_loss_of_other_files(
-    spool: Path, held: list[Record], names: str
+    spool: Path, held: list[QueueRecord], names: str
 ) -> None:
     for name in names.split():
         if name == "inode":  # Recovery takes only lower bounds from a copied control file.
@@ -192,7 +192,7 @@ def test_held_items_survive_the_loss_of_other_files(
     assert drain(spool) == (seqs, 0)
 
 
-def test_history_continues_after_reclaimed_segments(spool: Path, held: list[Record]) -> None:
+def test_history_continues_after_reclaimed_segments(spool: Path, held: list[QueueRecord]) -> None:
     with inspect(spool) as view:
         history = list(view.items(unacked_only=False))
         assert view.unreadable == 0
@@ -201,7 +201,7 @@ def test_history_continues_after_reclaimed_segments(spool: Path, held: list[Reco
     assert [record.seq for record in history[:10]] == [1, 2, 3, 4, 5, 26, 27, 28, 29, 30]
 
 
-def test_items_resolved_during_a_scan_are_not_lost(spool: Path, held: list[Record]) -> None:
+def test_items_resolved_during_a_scan_are_not_lost(spool: Path, held: list[QueueRecord]) -> None:
     with inspect(spool) as view:
         drain(spool)
         assert 1 not in list_segments(spool)
@@ -211,7 +211,7 @@ def test_items_resolved_during_a_scan_are_not_lost(spool: Path, held: list[Recor
 
 @pytest.mark.parametrize("read_first", [0, 3])
 def test_items_moved_during_a_scan_are_read_once(
-    spool: Path, held: list[Record], read_first: int
+    spool: Path, held: list[QueueRecord], read_first: int
 ) -> None:
     with inspect(spool) as view:
         items = view.items()
@@ -224,7 +224,9 @@ def test_items_moved_during_a_scan_are_read_once(
     assert sorted(record.id for record in found) == sorted(record.id for record in held)
 
 
-def test_a_release_takes_effect_only_when_it_is_committed(spool: Path, held: list[Record]) -> None:
+def test_a_release_takes_effect_only_when_it_is_committed(
+    spool: Path, held: list[QueueRecord]
+) -> None:
     (spool / "control").unlink()
     cursor = (spool / "cursor").read_bytes()
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
@@ -237,7 +239,9 @@ def test_a_release_takes_effect_only_when_it_is_committed(spool: Path, held: lis
     assert drain(spool) == (seqs, 0)
 
 
-def test_one_flipped_bit_in_a_mark_keeps_the_item_held(spool: Path, held: list[Record]) -> None:
+def test_one_flipped_bit_in_a_mark_keeps_the_item_held(
+    spool: Path, held: list[QueueRecord]
+) -> None:
     with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
         consumer.reserve().nack(HOUR)
     intact = records(spool)[held[0].body[:8]]

@@ -72,5 +72,5 @@ def test_doctor_and_peek_skip_most_of_a_backlog(
     assert sum(offset >= layout.SEGMENT_FIRST for offset in reads) < 200
 
     (path / list_segments(path)[10]).unlink()
-    (lost,) = (entry for entry in doctor.examine(str(path)) if entry.level == "damage")
+    (lost,) = (entry for entry in doctor.examine(str(path)) if entry.level == "corrupt")
     assert "the file is missing" in lost.text

@@ -23,7 +23,7 @@ from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
 from mpqueue.cli.monitor import render
 from mpqueue.cli.support import arguments, exit_codes, output
-from mpqueue.reader import Inspection, Record, Report, inspect
+from mpqueue.reader import Inspection, QueueRecord, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, read_stats
 from mpqueue.reader.verify import verify_sample
@@ -34,7 +34,7 @@ mpqueue doctor spool --json
 """
 
 # The label and color for each level.
-_LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "damage": ("error", "red")}
+_LEVELS = {"ok": ("ok", "green"), "warning": ("warning", "yellow"), "corrupt": ("error", "red")}
 _UNSUPPORTED = ("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "afs", "lustre")
 _LIMITATIONS = {
     "tmpfs": "tmpfs is stored in memory, so a reboot or power cut loses all items",
@@ -53,7 +53,7 @@ docs/_static/prometheus-rules.yml uses the same threshold.
 
 
 class Advice(NamedTuple):
-    """The result of one check. `level` is "ok", "warning" or "damage" (shown as "error")."""
+    """The result of one check. `level` is "ok", "warning" or "corrupt" (shown as "error")."""
 
     level: str
     topic: str
@@ -73,9 +73,9 @@ def run(args: argparse.Namespace) -> int:
     or dead-lettering are blocked, or else 3 if the queue is sealed. Other warnings leave it at 0.
     """
     advice = list(examine(args.path))
-    corrupt = any(entry.level == "damage" for entry in advice)
+    corrupt = any(entry.level == "corrupt" for entry in advice)
     if args.json:
-        output.print_json({"damage": corrupt, "findings": [entry._asdict() for entry in advice]})
+        output.print_json({"corrupt": corrupt, "findings": [entry._asdict() for entry in advice]})
     else:
         print(*_table(advice), _summary(advice), sep="\n")
     topics = {entry.topic for entry in advice}
@@ -95,7 +95,7 @@ def _table(advice: Sequence[Advice]) -> list[str]:
 
 def _summary(advice: Sequence[Advice]) -> str:
     parts = []
-    for level, label in (("damage", "errors"), ("warning", "warnings")):
+    for level, label in (("corrupt", "errors"), ("warning", "warnings")):
         if topics := dict.fromkeys(entry.topic for entry in advice if entry.level == level):
             parts.append(f"{label}: {', '.join(topics)}")
     return "; ".join(parts) or "no problems found"
@@ -150,7 +150,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         yield Advice("ok", "dead", "no dead letters")
 
 
-def _awaiting_dead_letter(view: Inspection) -> Record | None:
+def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
     """Return the last item that a consumer failed to dead-letter, if it is still unresolved."""
     control = view.source.control
     if control is None or not (seq := control.values["refused_dead_seq"]):
@@ -159,7 +159,7 @@ def _awaiting_dead_letter(view: Inspection) -> Record | None:
     return item if item is not None and item.seq == seq else None
 
 
-def _stuck_item(view: Inspection, item: Record, room: int) -> Advice:
+def _stuck_item(view: Inspection, item: QueueRecord, room: int) -> Advice:
     """Explain why `item` has not been dead-lettered yet.
 
     `room` is the number of unused bytes in the segments of `dead/`.
@@ -285,7 +285,7 @@ def _history(view: Inspection) -> Iterator[Advice]:
             "puts are refused because an internal check failed; read the application logs, close "
             "the queue in every process, then open it again"
         )
-        yield Advice("damage", "fault", text)
+        yield Advice("corrupt", "fault", text)
 
 
 def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
@@ -423,7 +423,7 @@ def _disk_space(view: Inspection, report: Report) -> Iterator[Advice]:
 def _files(report: Report, unchecked: int) -> Iterator[Advice]:
     shown = [finding for finding in report.findings if finding.severity != "note"]
     for finding in shown[:10]:
-        level = "damage" if finding.severity == "error" else "warning"
+        level = "corrupt" if finding.severity == "error" else "warning"
         yield Advice(level, "files", f"{finding.file}: {finding.message}")
     if len(shown) > 10:
         more = count(len(shown) - 10, "more finding")

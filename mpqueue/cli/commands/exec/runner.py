@@ -168,7 +168,7 @@ class Runner(Supervisor):
                 stdin,
                 environ,
                 self._relay,
-                self.gate.captures,
+                self.output.captures,
             )
         except OSError as error:
             self._could_not_start(items, error)
