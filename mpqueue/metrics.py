@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
 from mpqueue import reader
+from mpqueue._model import forward_file
 from mpqueue._model.stats import Histogram
-from mpqueue.reader import forward_file
+from mpqueue._util.extras import library
 from mpqueue.reader.stats import read_stats
 
 if TYPE_CHECKING:
@@ -416,15 +417,10 @@ class Collector:
     """
 
     def __init__(self, *paths: StrPath, report: Report | None = None) -> None:
-        try:
-            from prometheus_client import core
-        except ImportError as error:
-            raise ImportError(
-                "mpqueue.metrics.Collector requires prometheus_client; install mpqueue[prometheus]"
-            ) from error
+        client = library("prometheus_client", "prometheus", "mpqueue.metrics.Collector")
         if not paths:
             raise ValueError("Collector() requires at least one queue path")
-        self._family = core.Metric
+        self._family: type[Metric] = client.Metric
         # Resolve the paths now, because the working directory may change before a scrape.
         self._paths = [os.path.abspath(os.fsdecode(path)) for path in paths]
         self._report = report

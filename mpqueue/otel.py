@@ -25,13 +25,13 @@ from typing import Any, Literal, overload
 import mpqueue
 from mpqueue import metrics
 from mpqueue._model.stats import Histogram
+from mpqueue._util.extras import library
 
-try:
-    from opentelemetry import metrics as api_metrics
-    from opentelemetry import propagate, trace
-    from opentelemetry.context import Context
-except ImportError as error:
-    raise ImportError("mpqueue.otel requires opentelemetry-api; install mpqueue[otel]") from error
+library("opentelemetry.trace", "otel", "mpqueue.otel")
+
+from opentelemetry import metrics as api_metrics  # noqa: E402
+from opentelemetry import propagate, trace  # noqa: E402
+from opentelemetry.context import Context  # noqa: E402
 
 __all__ = ["Traced", "extract", "inject", "observe"]
 

@@ -37,14 +37,15 @@ from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._core.queue import Path as AnyPath
 from mpqueue._core.queue import Queue
 from mpqueue._core.salvage import intact_meta_slots, pack_meta_slot
-from mpqueue._model import layout, mark
+from mpqueue._model import forward_file, layout, mark
 from mpqueue._model.stats import Backup
+from mpqueue._native import xxh64
 from mpqueue._util import descriptors, linux, progress
+from mpqueue._util.queue_files import SEGMENT_NAME, open_file, read_file
 from mpqueue.exceptions import InternalError, MpqueueError
-from mpqueue.reader import forward_file
 from mpqueue.reader.acks import Acks
 from mpqueue.reader.control import Control, is_kept, read_control, read_tail
-from mpqueue.reader.files import SEGMENT_NAME, open_file, read_file, read_meta, xxh64
+from mpqueue.reader.files import read_meta
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 
 CHUNK = 1 << 20

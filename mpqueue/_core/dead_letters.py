@@ -145,7 +145,7 @@ class DeadLetters(Generic[T]):
         """Return whether the dead-letter queue exists, even if it has lost its `meta` file."""
         if not os.path.isdir(self.path):
             return False
-        from mpqueue.reader.files import has_queue
+        from mpqueue._util.queue_files import has_queue
 
         return has_queue(self.path)
 

@@ -36,10 +36,7 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._core.queue import Queue
-from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
-from mpqueue._util import descriptors, sector_record
-from mpqueue.exceptions import MpqueueError
-from mpqueue.reader.forward_file import (
+from mpqueue._model.forward_file import (
     NAME,
     PROGRESS_NAME,
     UNSAVED,
@@ -49,6 +46,9 @@ from mpqueue.reader.forward_file import (
     parse_journal,
     read,
 )
+from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
+from mpqueue._util import descriptors, sector_record
+from mpqueue.exceptions import MpqueueError
 
 SYNC_S = 1.0
 MAX_SPANS = 1 << 16

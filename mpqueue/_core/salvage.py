@@ -20,9 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from mpqueue._model import layout
+from mpqueue._native import xxh64
 from mpqueue._util import descriptors, log
+from mpqueue._util.queue_files import open_file, read_file
 from mpqueue.exceptions import FormatError, NoSpace, QueueInUse
-from mpqueue.reader.files import check_version, open_file, read_file, xxh64
+from mpqueue.reader.files import check_version
 from mpqueue.reader.segment import list_segments
 
 # A restored `meta` skips this many sequence numbers, because more may have been issued after the

@@ -36,6 +36,16 @@ def unpack(data: bytes) -> dict[int, bytes]:
     return entries
 
 
+def pack_time(nanoseconds: int) -> bytes:
+    """Encode a Unix time as an EXT_ENQUEUED or EXT_NOT_BEFORE value."""
+    return nanoseconds.to_bytes(8, "little")
+
+
+def pack_attempts(attempts: int) -> bytes:
+    """Encode an EXT_ATTEMPTS value."""
+    return attempts.to_bytes(4, "little")
+
+
 def integer(entries: Mapping[int, bytes], kind: int) -> int:
     """Return the value of a numeric entry, or 0 if the entry is absent."""
     return int.from_bytes(entries.get(kind, b"")[:8], "little")

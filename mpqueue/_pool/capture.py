@@ -6,13 +6,14 @@ earlier output. A worker process runs many jobs, so it writes a random marker af
 
 from __future__ import annotations
 
-import fcntl
 import os
 import select
 import tempfile
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+
+from mpqueue._util import linux
 
 _MEMORY_MAX = 1 << 20
 _CHUNK = 1 << 16
@@ -86,7 +87,7 @@ class Capture:
             return
         # Stop after reading about as many bytes as the pipe can hold. Otherwise a child that never
         # stops writing would block the event loop.
-        remaining = fcntl.fcntl(self._reading, fcntl.F_GETPIPE_SZ)
+        remaining = linux.pipe_size(self._reading)
         while remaining >= 0:
             try:
                 chunk = os.read(self._reading, _CHUNK)

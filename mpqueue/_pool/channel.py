@@ -31,7 +31,7 @@ from multiprocessing.connection import Connection, Pipe
 from typing import Literal, NamedTuple
 
 from mpqueue._pool.job import JobRecord
-from mpqueue._util import descriptors
+from mpqueue._util import linux
 
 JOB, END, QUIT = b"j", b"e", b"q"
 BATCH_MAX = 256
@@ -171,7 +171,7 @@ class Channel:
             end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
         self.worker_end = WorkerEnd(
-            tokens, Connection(descriptors.anonymous_file("mpqueue-jobs")), lifeline
+            tokens, Connection(linux.anonymous_file("mpqueue-jobs")), lifeline
         )
         self._received = b""
         _channels.add(self)

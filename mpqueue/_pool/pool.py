@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 import multiprocessing
-import os
 import signal
 import threading
 from collections.abc import Callable, Iterable
@@ -20,6 +19,7 @@ from mpqueue._pool.policy import Policy
 from mpqueue._pool.scheduler import Scheduler, WorkerOptions
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
+from mpqueue._util import linux
 
 T = TypeVar("T", default=bytes)
 
@@ -124,7 +124,7 @@ class WorkerPool(Generic[T]):
         method = start_method or multiprocessing.get_start_method(allow_none=True)
         self._options = WorkerOptions(
             multiprocessing.get_context(method or multiprocessing.get_all_start_methods()[0]),
-            processes or len(os.sched_getaffinity(0)),
+            processes or linux.usable_cpus(),
             max_tasks_per_worker or math.inf,
         )
         self._policy = Policy(

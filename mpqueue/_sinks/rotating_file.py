@@ -62,7 +62,7 @@ from mpqueue import _native
 from mpqueue._util import descriptors, sector_record
 from mpqueue._util.linux import boot_id
 from mpqueue._util.plural import count
-from mpqueue.reader.segment import refuse_queue_file
+from mpqueue._util.queue_files import refuse_queue_file
 
 Position = tuple[int, int]
 

@@ -44,16 +44,6 @@ def reserve_standard_streams() -> None:
                 os.set_inheritable(fd, True)
 
 
-def anonymous_file(name: str) -> int:
-    """Create a file without a path, in memory if possible, and return its descriptor."""
-    if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
-        return os.memfd_create(name)
-    import tempfile
-
-    with tempfile.TemporaryFile(prefix=name) as file:
-        return os.dup(file.fileno())
-
-
 def inherit_owner(fd: int, model: os.stat_result) -> None:
     """Give a new file the owner and group of `model`, as far as this user is allowed to."""
     with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""The Linux interfaces that the standard library does not wrap: /proc, OFD locks and system calls.
+"""The interfaces that only Linux has, such as /proc, OFD locks and pipe sizes.
 
 The C core keeps its equivalents in native/base/linux.c.
 """
@@ -103,6 +103,32 @@ def is_locked(descriptor: int, byte: int) -> bool:
     return kind != fcntl.F_UNLCK
 
 
+def anonymous_file(name: str) -> int:
+    """Create a file without a path, in memory if possible, and return its descriptor."""
+    if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
+        return os.memfd_create(name)
+    import tempfile
+
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
+
+
+def unnamed_file(directory: int) -> int:
+    """Create a file without a name in an open directory, and return a descriptor for writing."""
+    return os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o600, dir_fd=directory)
+
+
+def pipe_size(descriptor: int) -> int:
+    """Return the capacity of a pipe in bytes."""
+    return fcntl.fcntl(descriptor, fcntl.F_GETPIPE_SZ)
+
+
+def grow_pipe(descriptor: int, size: int) -> None:
+    """Raise the capacity of a pipe to at least `size` bytes."""
+    if size > pipe_size(descriptor):
+        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size)
+
+
 def tee(source: int, target: int, size: int) -> int:
     """Copy up to `size` bytes between two pipes without consuming them, and return their number.
 
@@ -118,6 +144,11 @@ def tee(source: int, target: int, size: int) -> int:
     if copied < 0:
         raise OSError(code := ctypes.get_errno(), os.strerror(code))
     return copied
+
+
+def usable_cpus() -> int:
+    """Return the number of CPUs on which this process may run."""
+    return len(os.sched_getaffinity(0))
 
 
 def thread_id() -> int:

@@ -15,10 +15,10 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.rotating_file import RotatingFile, has_entries, source_uuid
 from mpqueue._util import linux
+from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
-from mpqueue.reader.segment import refuse_queue_file
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 

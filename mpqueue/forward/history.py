@@ -13,11 +13,11 @@ from typing import Any
 from mpqueue import reader
 from mpqueue._core.queue import Queue
 from mpqueue._model import layout
+from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue.codecs.registry import decode_body
 from mpqueue.forward.record import Record
 from mpqueue.pipeline import ONCE_ID
-from mpqueue.reader.forward_file import State
 from mpqueue.reader.segment import list_segments, read_rolls
 
 

@@ -28,6 +28,7 @@ from typing import Any
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
+from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
@@ -41,7 +42,6 @@ from mpqueue.forward.reconcile import Reconciler, address_of
 from mpqueue.forward.record import Record, Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
 from mpqueue.pipeline import ONCE_ID
-from mpqueue.reader.forward_file import LOGD_NAME
 
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 

@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
+from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import (
     Base,
     Bases,
@@ -51,7 +52,6 @@ from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkDiscards, SinkLost, SinkRefused, SinkUnavailable
-from mpqueue.reader.forward_file import State
 
 _LOOKAHEAD = 1 << 16
 """The maximum number of items after the current batch that can be sent without another sync.

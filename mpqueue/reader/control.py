@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 from mpqueue._model import layout
 from mpqueue._util import descriptors, linux
 from mpqueue._util.linux import boot_id
+from mpqueue._util.queue_files import open_file
 from mpqueue.exceptions import Closed
-from mpqueue.reader.files import Meta, check_version, open_file, xxh64
+from mpqueue.reader.files import Meta, check_version, xxh64
 
 # A read can overlap a write, so a record counts as corrupt only after this many failed reads.
 STABLE_READS = 16

@@ -6,10 +6,6 @@ Recoverable corruption is returned as a `Finding`. An unusable meta file raises 
 
 from __future__ import annotations
 
-import errno
-import os
-import re
-import stat
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,10 +13,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from mpqueue._model import layout
-from mpqueue._util import descriptors
+from mpqueue._util.queue_files import has_queue, read_file
 from mpqueue.exceptions import FormatError, NotAQueue
-
-SEGMENT_NAME = re.compile(r"segment-([0-9]{12})")
 
 
 class Finding(NamedTuple):
@@ -117,61 +111,6 @@ xxh64: Callable[[bytes | memoryview, int], int] = xxhash.xxh64_intdigest
 """Return the XXH64 hash of a buffer, given a 64-bit seed."""
 
 
-def open_file(path: Path) -> int:
-    """Open a regular file for reading and return its descriptor.
-
-    Raises:
-        FormatError: The file is not a regular file. A FIFO could block, and a symbolic link could
-            lead outside the queue.
-        OSError: The file cannot be opened.
-    """
-    descriptors.reserve_standard_streams()
-    flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-    try:
-        descriptor = os.open(path, flags)
-        mode = os.fstat(descriptor).st_mode
-    except PermissionError as error:
-        raise PermissionError(
-            error.errno,
-            "this user may not read the queue; check the owner and mode of the directory and its "
-            "files (`mpqueue init --mode`), or run as their owner",
-            str(path),
-        ) from None
-    except OSError as error:
-        if error.errno not in (errno.ELOOP, errno.ENXIO, errno.ENODEV):
-            raise
-        raise _irregular(path, os.lstat(path).st_mode) from None
-    if not stat.S_ISREG(mode):
-        os.close(descriptor)
-        raise _irregular(path, mode)
-    return descriptor
-
-
-def _irregular(path: Path, mode: int) -> FormatError:
-    found = _KINDS.get(stat.S_IFMT(mode), "a special file")
-    return FormatError(
-        f"{path}: this is {found}, but queue files must be regular files; restore the original "
-        "file or remove this one; nothing was changed"
-    )
-
-
-_KINDS = {
-    stat.S_IFLNK: "a symbolic link",
-    stat.S_IFIFO: "a FIFO",
-    stat.S_IFSOCK: "a socket",
-    stat.S_IFDIR: "a directory",
-    stat.S_IFCHR: "a device",
-    stat.S_IFBLK: "a device",
-}
-
-
-def read_file(path: Path, limit: int = -1) -> bytes:
-    """Return the contents of a regular file, up to `limit` bytes if that is not negative."""
-    with open(path, "rb", buffering=0, opener=lambda name, flags: open_file(path)) as file:
-        data = file.read() if limit < 0 else file.read(limit)
-    return data or b""
-
-
 def check_version(path: Path, version: int) -> None:
     """Raise FormatError if `version`, read from a header with a valid checksum, is unsupported."""
     if not layout.OLDEST_FORMAT_VERSION <= version <= layout.FORMAT_VERSION:
@@ -182,21 +121,6 @@ def check_version(path: Path, version: int) -> None:
 
 
 # ---- meta ---------------------------------------------------------------------------------------
-
-
-def has_queue(directory: str | os.PathLike[str]) -> bool:
-    """Return whether a directory appears to contain a queue, without reading any of its files.
-
-    It does if it has a meta file. Without one, it does if it has a segment and is not marked as
-    destroyed.
-    """
-    if os.path.lexists(os.path.join(directory, "meta")):
-        return True
-    try:
-        names = os.listdir(directory)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    return "destroyed" not in names and any(map(SEGMENT_NAME.fullmatch, names))
 
 
 def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import os
-import re
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,20 +10,8 @@ from typing import Any, NamedTuple
 
 from mpqueue._model import layout, mark
 from mpqueue._util import descriptors
-from mpqueue.reader.files import (
-    SEGMENT_NAME,
-    Finding,
-    Meta,
-    check_version,
-    open_file,
-    read_meta,
-    xxh64,
-)
-
-QUEUE_FILE_NAME = re.compile(
-    r"meta|forward|progress|logd|(control|cursor|keys)(-new)?|segment-[0-9]{12}"
-    r"|making-[0-9a-f]{16}|preparing(-(0|[1-9][0-9]*)){2}"
-)
+from mpqueue._util.queue_files import SEGMENT_NAME, open_file
+from mpqueue.reader.files import Finding, Meta, check_version, read_meta, xxh64
 
 
 class Roll(NamedTuple):
@@ -232,15 +218,3 @@ def read_rolls(directory: Path) -> Iterator[Roll]:
             segment.close()
             if segment.roll is not None:
                 yield segment.roll
-
-
-def refuse_queue_file(path: str) -> None:
-    """Raise FileExistsError if `path` is in a queue directory and has a name that queues use.
-
-    The file itself need not exist.
-    """
-    directory, name = os.path.split(os.path.realpath(path))
-    reserved = name in ("corrupt", "dead", "destroyed") or QUEUE_FILE_NAME.fullmatch(name)
-    if reserved and os.path.isfile(os.path.join(directory, "meta")):
-        text = "this name belongs to the queue in that directory; choose another output file"
-        raise FileExistsError(errno.EEXIST, text, path)

@@ -20,10 +20,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout, sizing, stats
+from mpqueue._util.queue_files import QUEUE_FILE_NAME
 from mpqueue.reader.control import Control, is_kept, member_entries, ring_entry
 from mpqueue.reader.delays import read_delays
 from mpqueue.reader.inspect import Inspection
-from mpqueue.reader.segment import QUEUE_FILE_NAME, allocated_bytes, list_segments
+from mpqueue.reader.segment import allocated_bytes, list_segments
 
 # A flag in the size field of a segment's entry in the control file. It marks a corrupt segment,
 # which is never reused.

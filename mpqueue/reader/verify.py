@@ -14,14 +14,15 @@ from typing import Any, NamedTuple
 
 from mpqueue._model import layout
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import QUEUE_FILE_NAME, SEGMENT_NAME, has_queue
 from mpqueue.exceptions import MpqueueError
-from mpqueue.reader import forward_file
+from mpqueue.reader import forward_check
 from mpqueue.reader.acks import Acks
-from mpqueue.reader.files import SEGMENT_NAME, Finding, check_keys, has_queue, read_meta
+from mpqueue.reader.files import Finding, check_keys, read_meta
 from mpqueue.reader.frame import CORRUPT, GAP, LOST, LOST_HELD, SKIPPED, TORN, Frame
 from mpqueue.reader.inspect import Counts, Inspection, Tally
 from mpqueue.reader.scan import Scan
-from mpqueue.reader.segment import QUEUE_FILE_NAME, list_segments, open_segment
+from mpqueue.reader.segment import list_segments, open_segment
 
 # verify_sample() stops reading frames after _SAMPLE_BYTES bytes. Each frame counts as at least
 # _FRAME_COST bytes, so a sample has at most about 8,000 frames.
@@ -177,7 +178,7 @@ def _check(
             text = "is missing although items were dead-lettered; any dead letters it had are lost"
             findings.append(Finding("warning", "dead", -1, -1, text))
         findings += _check_files(inspection)
-        findings += forward_file.check(inspection.path, inspection.meta.files_uuid)
+        findings += forward_check.check(inspection.path, inspection.meta.files_uuid)
         scan = inspection.scan(deep=deep)
         tallies: dict[int, Tally] = {}
         tally = Tally(inspection.acks)

@@ -113,7 +113,7 @@ def pack_delay(delay: float | None) -> bytes:
     if not delay:
         return b""
     due = time.time_ns() + int(delay * 1e9)
-    return extension.pack({layout.EXT_NOT_BEFORE: due.to_bytes(8, "little")})
+    return extension.pack({layout.EXT_NOT_BEFORE: extension.pack_time(due)})
 
 
 def due_of(value: bytes) -> int:
@@ -122,7 +122,7 @@ def due_of(value: bytes) -> int:
     if not length:
         return 0
     metadata = extension.unpack(value[_HEAD.size : _HEAD.size + length])
-    return int.from_bytes(metadata.get(layout.EXT_NOT_BEFORE, b""), "little")
+    return extension.integer(metadata, layout.EXT_NOT_BEFORE)
 
 
 def with_due(entry: Entry, due: int) -> Entry:
@@ -130,7 +130,7 @@ def with_due(entry: Entry, due: int) -> Entry:
     kept = extension.unpack(entry.extension)
     kept.pop(layout.EXT_NOT_BEFORE, None)
     if due:
-        kept[layout.EXT_NOT_BEFORE] = due.to_bytes(8, "little")
+        kept[layout.EXT_NOT_BEFORE] = extension.pack_time(due)
     return entry._replace(extension=extension.pack(kept))
 
 

@@ -233,7 +233,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
         """
         _checked(item)._rejected = True
-        self._move(item, self.queue, 0, attempts=item.attempts.to_bytes(4, "little"))
+        self._move(item, self.queue, 0, attempts=extension.pack_attempts(item.attempts))
         with self._lock:
             self.queue._counters["moved_items"] += 1
 
@@ -266,9 +266,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Move an item to the dead-letter queue. On failure, the item stays in flight."""
         item._rejected = True
         more = {
-            "attempts": item.attempts.to_bytes(4, "little"),
+            "attempts": extension.pack_attempts(item.attempts),
             "reason": self._stored_reason(reason),
-            "enqueued": item._entry.enqueued_at.to_bytes(8, "little"),
+            "enqueued": extension.pack_time(item._entry.enqueued_at),
         }
         if failures := self._failures.get(item.seq):
             more["history"] = extension.pack_history(*failures)

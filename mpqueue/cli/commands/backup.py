@@ -6,9 +6,9 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
 from mpqueue.reader import inspect
-from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 mpqueue backup jobs /backups/jobs-monday

@@ -15,10 +15,10 @@ from mpqueue._core.dead_letters import DeadLetter, letters_of
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, queues
 from mpqueue.exceptions import CodecError, Full
 from mpqueue.reader import inspect
-from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 mpqueue dead list jobs

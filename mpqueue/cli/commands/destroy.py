@@ -8,9 +8,9 @@ import os
 import mpqueue
 from mpqueue._core.dead_letters import DIRECTORY
 from mpqueue._util.plural import count
+from mpqueue._util.queue_files import has_queue
 from mpqueue.cli.support import arguments, exit_codes
 from mpqueue.reader import inspect
-from mpqueue.reader.files import has_queue
 
 EXAMPLES = """
 # Delete the queue only if it is empty.

@@ -54,14 +54,14 @@ def _full_frame(uuid: str, codec: str, record: QueueRecord, body: bytes) -> byte
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
-        layout.EXT_ENQUEUED: struct.pack("<Q", _ns(record.enqueued_at)),
+        layout.EXT_ENQUEUED: extension.pack_time(_ns(record.enqueued_at)),
     }
     if location := framing.location_of(record, uuid):
         entries[_EXT_LOCATION] = location.encode()
     if record.attempts:
-        entries[layout.EXT_ATTEMPTS] = struct.pack("<I", record.attempts)
+        entries[layout.EXT_ATTEMPTS] = extension.pack_attempts(record.attempts)
     if record.due_at is not None:
-        entries[layout.EXT_NOT_BEFORE] = struct.pack("<Q", _ns(record.due_at))
+        entries[layout.EXT_NOT_BEFORE] = extension.pack_time(_ns(record.due_at))
     if record.key is not None:
         entries[layout.EXT_KEY] = record.key
     entries.update({kind: record.extension[kind] for kind in _COPIED if kind in record.extension})

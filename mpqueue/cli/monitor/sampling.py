@@ -12,7 +12,7 @@ import mpqueue
 from mpqueue import metrics, reader
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
-from mpqueue.reader.files import has_queue
+from mpqueue._util.queue_files import has_queue
 from mpqueue.reader.stats import SegmentState, read_members, read_segments, read_stats
 
 RATES = (

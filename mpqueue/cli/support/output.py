@@ -116,7 +116,7 @@ def replace_file(path: str, text: str, signature: bytes) -> None:
     import tempfile
 
     from mpqueue._util import descriptors
-    from mpqueue.reader.segment import refuse_queue_file
+    from mpqueue._util.queue_files import refuse_queue_file
 
     refuse_queue_file(path)
     # Refuse special files, so that a command run as root cannot replace /dev/null.

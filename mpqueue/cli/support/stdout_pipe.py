@@ -12,6 +12,7 @@ import sys
 import termios
 import time
 
+from mpqueue._util import linux
 from mpqueue.cli.support import output, pipe_format
 
 _SPIN_S = 100e-6
@@ -53,8 +54,7 @@ class Reader:
         """
         if self.is_pipe and size > select.PIPE_BUF:
             with contextlib.suppress(OSError, OverflowError):  # The system limits the size.
-                if size > fcntl.fcntl(self.descriptor, fcntl.F_GETPIPE_SZ):
-                    fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, size)
+                linux.grow_pipe(self.descriptor, size)
 
     def unread(self) -> int:
         """Return the number of unread bytes in a pipe.

@@ -1,5 +1,9 @@
 /* recount.c - Recompute the resolved totals after corruption of the ack window or the log.
  *
+ * An item is resolved once it needs no further delivery, for example because it was acked. A held
+ * item is an unresolved item that the ack window has moved past. The resolved totals are computed
+ * by subtracting the unresolved items, whether held or not, from the totals at the tail.
+ *
  * I1. The totals of resolved items and bytes never exceed those that producers have claimed. */
 #include "ack/recount.h"
 

@@ -18,6 +18,12 @@
 #include "base/io.h"
 #include "base/kernel.h"
 
+#ifdef __GLIBC__
+const char mpq_semaphore_prefix[] = "/dev/shm/sem.";
+#else
+const char mpq_semaphore_prefix[] = "/dev/shm/";
+#endif
+
 /* ---- processes */
 
 uint64_t mpq_process_start_time(mpq_io *io, uint64_t pid, char *state)

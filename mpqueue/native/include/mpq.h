@@ -163,6 +163,8 @@ void mpq_semaphore_set_identity(struct mpq_queue *queue, uint64_t device, uint64
 /* Returns the name of the queue's semaphore, "/mpq-" followed by the UUID in 32 hexadecimal digits.
  * The string is valid until mpq_free. */
 const char *mpq_semaphore_name(const struct mpq_queue *queue);
+/* The prefix that turns a semaphore's name, without its slash, into the path of its file. */
+extern const char mpq_semaphore_prefix[];
 
 /* Closes a handle. This closes the handle's consumer, waits for calls in other threads, flushes the
  * handle's items unless the queue is poisoned, and unmaps the files. Segments that are still

@@ -11,6 +11,7 @@
 #include <fcntl.h>
 
 #include "base/linux.h"
+#include "shm/sigbus.h"
 #include "log/segment.h"
 
 int mpq_segment_delete(struct mpq_queue *queue, const char *name)
@@ -52,6 +53,7 @@ static bool delete_if_kept(struct mpq_queue *queue, uint64_t generation)
 
 bool mpq_segments_delete_kept(struct mpq_queue *queue)
 {
+    MPQ_ASSERT_MAY_SLEEP(queue);
     const uint64_t oldest = mpq_load(queue->control->oldest_generation);
     bool deleted = false;
     for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++)

@@ -185,7 +185,7 @@ static int module_exec(PyObject *module)
         PyModule_AddIntConstant(module, "EVENT_NO_SEMAPHORE", MPQ_EVENT_NO_SEMAPHORE) < 0 ||
         PyModule_AddIntConstant(module, "EVENT_DEAD", MPQ_EVENT_DEAD_LETTER_FAILED) < 0)
         return -1;
-    if (PyModule_AddStringConstant(module, "SEMAPHORE_PREFIX", SEMAPHORE_PREFIX) < 0)
+    if (PyModule_AddStringConstant(module, "SEMAPHORE_PREFIX", mpq_semaphore_prefix) < 0)
         return -1;
 #ifdef NDEBUG
     return PyModule_AddObjectRef(module, "DEBUG", Py_False);

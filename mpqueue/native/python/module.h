@@ -652,12 +652,6 @@ void reserved_refund(struct handle *handle, bool shutdown, bool failed);
 
 /* ---- semaphore.c */
 
-/* The prefix that turns a semaphore's name into the path of its file. */
-#ifdef __GLIBC__
-#define SEMAPHORE_PREFIX "/dev/shm/sem."
-#else
-#define SEMAPHORE_PREFIX "/dev/shm/"
-#endif
 PyObject *module_create_semaphore(PyObject *module, PyObject *args);
 PyObject *module_check_semaphore(PyObject *module, PyObject *args);
 PyObject *module_unlink_semaphore(PyObject *module, PyObject *args);

@@ -1,5 +1,9 @@
 /* segment_sweep.c - Remove the segment files that the queue no longer needs.
  *
+ * The ring is the series of consecutive segments from the oldest one that the consumer still needs
+ * to the tail. A held item is an item that the ack window has moved past but that may still be
+ * delivered. Its segment stays on disk even if it is older than the ring.
+ *
  * I1. A segment is removed or set aside for reuse only if it is older than `oldest`, the start of
  *     the ring, and has no held items. */
 #include "recovery/segment_sweep.h"

@@ -1,5 +1,8 @@
 /* compaction.c - Free segments that contain only a few delayed items.
  *
+ * A held item is an item that the ack window has moved past but that may still be delivered. A
+ * detached segment stays on disk for its held items while later segments are reclaimed.
+ *
  * A held item keeps its whole segment from being reclaimed. If such segments use up max_segments or
  * the disk, producers find the queue full although it contains little data. The consumer then moves
  * the items of the emptiest segment to the tail, as in requeue.c, one batch at a time. Delivery

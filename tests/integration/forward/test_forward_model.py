@@ -28,6 +28,7 @@ from instruments import exhaustive
 from mpqueue import reader
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
+from mpqueue._model import forward_file
 from mpqueue._util.backoff import Backoff
 from mpqueue.forward import (
     Forwarder,
@@ -39,7 +40,6 @@ from mpqueue.forward import (
     Source,
 )
 from mpqueue.forward.log_writer import LogFile, LogWriter
-from mpqueue.reader import forward_file
 
 SMALL = {"segment_size": 1 << 16}
 RETAINED = [{"retain": 3600}, {**SMALL, "retain": 3600}]

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from conftest import OpenQueue
 from mpqueue._core import forward_state
 from mpqueue._core.forward_state import StateFile
+from mpqueue._model.forward_file import State, _decode
 from mpqueue._model.ledger import Change, Kind, Ledger, Span, offset_of, position_of, spans_of
 from mpqueue._util import sector_record
 from mpqueue.cli import main
-from mpqueue.reader.forward_file import State, _decode
 
 UNIVERSE = [
     position_of((epoch, seq))

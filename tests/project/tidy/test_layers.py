@@ -35,7 +35,7 @@ CALLBACKS = {  # The calls that close a cycle. docs/explanation/architecture.md 
     ("shm/wait.c", "shm/member.c"),
 }
 LINUX_ONLY = re.compile(
-    r'"/proc/|<linux/|\b(syscall|eventfd|statfs|statx|prctl|ioctl)\('
+    r'"/proc/|"/dev/shm|<linux/|\b(syscall|eventfd|statfs|statx|prctl|ioctl)\('
     r"|\b(F_OFD_|MADV_(DONTFORK|WIPEONFORK|POPULATE)|SI_TKILL|BUS_MCEERR)"
 )
 
@@ -133,8 +133,8 @@ def test_linux_specific_code_is_in_the_base_layer() -> None:
     assert {path.parts[0] for path in FILES if LINUX_ONLY.search(_code(path))} == {"base"}
 
 
-def test_the_package_reads_proc_and_takes_ofd_locks_in_one_module() -> None:
-    pattern = re.compile(r'"/proc\b|\bF_OFD_|\bCDLL\b')
+def test_the_package_has_its_linux_specific_code_in_one_module() -> None:
+    pattern = re.compile(r'"/proc\b|\bF_OFD_|\bCDLL\b|PIPE_SZ|O_TMPFILE|memfd_create|sched_[gs]et')
     users = {path.name for path in NATIVE.parent.rglob("*.py") if pattern.search(path.read_text())}
     # The reaper is a script that runs without importing mpqueue.
     assert users == {"linux.py", "process_reaper.py"}

@@ -245,11 +245,8 @@ def try_allocation(path: Path, size: int) -> str | None:
     try:
         with descriptors.directory(path) as directory, _as_owner(os.fstat(directory)):
             user = os.geteuid()
-            file = os.open(".", os.O_TMPFILE | os.O_WRONLY, 0o600, dir_fd=directory)
-            try:
+            with descriptors.closing(linux.unnamed_file(directory)) as file:
                 os.posix_fallocate(file, 0, size)
-            finally:
-                os.close(file)
     except OSError as error:
         remedies = {
             errno.ENOSPC: f"free at least {amount}",

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 import mpqueue
 from mpqueue._pool.capture import Capture
 from mpqueue._pool.supervisor import Child
-from mpqueue._util import descriptors
+from mpqueue._util import linux
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
@@ -92,7 +92,7 @@ class Command(Child):
                 self.stdout = Capture()
             # Pass the input in an in-memory file, because writing to a pipe would block the
             # supervisor if the command did not read its stdin.
-            with open(descriptors.anonymous_file("mpqueue-item"), "wb") as stdin:
+            with open(linux.anonymous_file("mpqueue-item"), "wb") as stdin:
                 stdin.write(body)
                 stdin.seek(0)
                 if len(items) > 1:

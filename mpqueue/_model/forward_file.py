@@ -1,4 +1,4 @@
-"""Read and check the files `forward` and `logd`, which `mpqueue._core.forward_state` writes."""
+"""Encode and read the files `forward` and `logd`, which `mpqueue._core.forward_state` writes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from mpqueue._model.ledger import Base, Bases, Change, Span
 from mpqueue._model.offset import Offset
 from mpqueue._native import xxh64
 from mpqueue._util import sector_record
-from mpqueue._util.plural import count
+from mpqueue._util.queue_files import read_file
 from mpqueue.exceptions import FormatError
-from mpqueue.reader.files import Finding, read_file
 
 NAME = "forward"
 LOGD_NAME = "logd"
@@ -26,13 +25,6 @@ UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
-
-_READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
-_LEDGER_LOST = {
-    NAME: "so the forwarder cannot tell which acked items were sent; if the sink lacks any, the "
-    "next `mpqueue forward` requires --acked resend or --acked skip",
-    LOGD_NAME: "so `mpqueue logd` may repeat its last batch and cannot rewrite earlier lines",
-}
 
 
 class State(NamedTuple):
@@ -115,6 +107,11 @@ class State(NamedTuple):
         return (self.epoch, self.seq) if self.seq else None
 
 
+def unpack_header(data: bytes) -> State | None:
+    """Return the header at the start of a state file's contents, or None if it is corrupt."""
+    return sector_record.unpack(data[: sector_record.SIZE], _decode)
+
+
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
     fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
@@ -160,7 +157,7 @@ def current_contents(directory: Path) -> bytes:
     except (FileNotFoundError, FormatError):
         progress = None
     data = read_file(directory / NAME)
-    state = sector_record.unpack(data[: sector_record.SIZE], _decode)
+    state = unpack_header(data)
     if state is None or progress is None or progress.queue != state.queue:
         return data
     header = newest(state, progress)
@@ -188,48 +185,3 @@ def parse_journal(journal: bytes) -> tuple[list[Bases | Change], int]:
             entries.append(Change(after, until, [Span(*span) for span in spans]))
         length += len(line)
     return entries, length
-
-
-def check(directory: Path, queue: str) -> list[Finding]:
-    """Return a warning for each problem in the state files. `queue` is as for `read()`."""
-    return [finding for name in NAMES for finding in _check_file(directory, queue, name)]
-
-
-def _check_file(directory: Path, queue: str, name: str) -> list[Finding]:
-    for _ in range(_READ_ATTEMPTS):
-        try:
-            data = read_file(directory / name)
-        except FileNotFoundError:
-            return []
-        except FormatError:
-            text = f"is not a regular file; move it away, so that `mpqueue {name}` can run"
-            return [Finding("warning", name, -1, -1, text)]
-        if not (findings := _check_contents(data, queue, name)):
-            break
-    return findings
-
-
-def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
-    if not data:  # The file stays empty until the forwarder's first successful connection.
-        return []
-    state = sector_record.unpack(data[: sector_record.SIZE], _decode)
-    if state is None:
-        return [Finding("warning", name, 0, -1, f"the header is corrupt, {_LEDGER_LOST[name]}")]
-    if state.queue != queue:
-        text = f"belongs to another queue ({state.queue}), {_LEDGER_LOST[name]}"
-        return [Finding("warning", name, -1, -1, text)]
-    findings = []
-    _, length = parse_journal(data[sector_record.SIZE :][: state.size])
-    if length != state.size:
-        text = (
-            f"the ledger is corrupt or truncated; the next `mpqueue {name}` reconstructs it, but "
-            "may then overcount the items that the sink loses"
-        )
-        findings.append(Finding("warning", name, sector_record.SIZE + length, -1, text))
-    if state.unreported:
-        text = (
-            f"the sink lost {count(state.unreported, 'item')} that could not be resent; "
-            f"`mpqueue {name}` reports the loss with exit status 5 when it next exits"
-        )
-        findings.append(Finding("warning", name, -1, -1, text))
-    return findings
