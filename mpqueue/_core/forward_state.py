@@ -101,8 +101,8 @@ class StateFile:
             # look newer. Delete that file.
             (self._directory / PROGRESS_NAME).unlink(missing_ok=True)
         # The counter can be lower than the saved value after a power cut, or in a backup.
-        events = queue.stats().loss_events
-        state = state._replace(events=min(state.events, events) if state.sink else events)
+        # A new file starts at 0, because it may replace a lost file that had unreported events.
+        state = state._replace(events=min(state.events, queue.stats().loss_events))
         self.ledger = Ledger(position_of(state.offset))
         self.bases: Bases = ()
         self.corrupt = found is None and bool(os.pread(self._fileno(), 1, 0))

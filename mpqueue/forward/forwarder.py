@@ -94,7 +94,7 @@ class Forwarder:
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
     """The number of times that corrupt data in the queue was skipped. Like `lost`, it includes the
-    events since the first run that no forwarder has reported."""
+    earlier events that no forwarder has reported."""
 
     # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
     # always treated as one of them. After any other exception, the count stays in the state file,

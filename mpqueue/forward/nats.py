@@ -28,7 +28,7 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from nats import errors
 from nats.aio.client import Client
@@ -55,8 +55,8 @@ from mpqueue.forward.nats_receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats_retention import (
-    discarding_limit,
     find_consumers,
+    find_weakness,
     has_capacity,
     message_size,
 )
@@ -64,7 +64,7 @@ from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
-    SinkDiscards,
+    SinkError,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
@@ -277,54 +277,32 @@ class NatsSubject:
             )
         interest = config.retention == api.RetentionPolicy.INTEREST and not self._options.allow_weak
         self._consumers = await find_consumers(self._request, self._subject) if interest else set()
-        if interest and not self._consumers:
-            raise SinkUnavailable(
-                f"the stream {self._stream} has interest retention but no consumers of "
-                f"{self._subject} that are permanent, so it would discard messages; add a durable "
-                "consumer without inactive_threshold or mem_storage, or pass --allow-weak"
-            )
-        shared = config.subjects != [self._subject] or config.sources
-        if self._readers_remove and shared and not self._options.allow_weak:
-            raise SinkRefused(
-                f"the stream {self._stream} removes consumed messages and accepts other "
-                "publishers, so messages lost in a rollback would appear to be consumed; use "
-                f"limits retention or a stream with only the subject {self._subject}, or pass "
-                "--allow-weak"
-            )
-        if config.storage == api.StorageType.MEMORY and not self._options.allow_weak:
-            raise SinkRefused(
-                f"the stream {self._stream} is stored in memory, so a restart would empty it; use "
-                "file storage, or pass --allow-weak"
-            )
-        if (limit := discarding_limit(config)) and not self._options.allow_weak:
-            await self._running.await_all()
-            refusal = SinkDiscards(
-                f"the stream {self._stream} discards unread messages when it reaches {limit}; "
-                "remove the limit, make a size limit discard new messages, or pass --allow-weak"
-            )
-            refusal.distrust = partial(without_survivor, self._running.ids)
-            raise refusal
-        # Refuse a stream with one replica in a cluster. The client may be connected to another
-        # server, so it would not notice a restart of the server that stores the stream.
-        if config.num_replicas == 1 and self._clustered and not self._options.allow_weak:
-            raise SinkRefused(
-                f"the stream {self._stream} has one replica in a cluster, so messages lost in a "
-                "restart of its server could appear to be purged; run nats "
-                f"stream edit {self._stream} --replicas 3, or pass --allow-weak"
-            )
-        if self._clustered and self._running.version < (2, 10) and not self._options.allow_weak:
-            raise SinkRefused(
-                "the cluster has a server with NATS {}.{}, which cannot sync every write, so a "
-                "power cut on one replica can lose confirmed messages; upgrade to 2.10 or later "
-                "and set sync_interval: always, or pass --allow-weak".format(*self._running.version)
-            )
         if not self._options.allow_weak:
+            if refusal := self._find_weakness(config):
+                await self._distrust(refusal)
             self._running.check_answered()
         self._trusts_removals = self._options.allow_weak and self._readers_remove
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    def _find_weakness(self, config: Any) -> SinkError | None:
+        """Return the error for a setting with which the stream could lose messages unnoticed."""
+        if config.retention == api.RetentionPolicy.INTEREST and not self._consumers:
+            return SinkUnavailable(
+                f"the stream {self._stream} has interest retention but no consumers of "
+                f"{self._subject} that are permanent, so it would discard messages; add a durable "
+                "consumer without inactive_threshold or mem_storage, or pass --allow-weak"
+            )
+        reason = find_weakness(config, self._subject, self._running.version, self._clustered)
+        return SinkRefused(f"{reason}, or pass --allow-weak") if reason else None
+
+    async def _distrust(self, error: SinkError) -> NoReturn:
+        """Raise `error`, and make the next connection treat missing messages as possibly lost."""
+        await self._running.await_all()
+        error._distrust = partial(without_survivor, self._running.ids)
+        raise error
 
     def _is_remote(self, cluster: Any) -> bool:
         """Return whether a connection can reach the stream through a server that does not store it.
@@ -346,9 +324,8 @@ class NatsSubject:
         if created != self._created:
             raise SinkUnavailable(f"the stream {self._stream} was recreated during a batch")
         if consumers and not consumers & self._consumers:
-            raise SinkUnavailable(
-                f"the consumers of the stream {self._stream} were replaced during a batch"
-            )
+            text = f"the consumers of the stream {self._stream} were replaced during a batch"
+            await self._distrust(SinkUnavailable(text))
 
     async def _create_stream(self, replicas: int) -> None:
         config = api.StreamConfig(
@@ -599,8 +576,8 @@ class NatsSubject:
         if (choice := self._acked()) is None:
             event = "was restarted or rolled back" + ", has a new leader" * self._clustered
             raise SinkRefused(
-                f"the stream {self._stream} {event}, had a limit that discards messages, or was "
-                f"not the last sink in use. Messages on {self._subject} may have "
+                f"the stream {self._stream} {event}, had a limit or another unsafe setting, or "
+                f"was not the last sink in use. Messages on {self._subject} may have "
                 "disappeared since the last check, so they were either removed by a reader or "
                 "lost; nothing was sent or acked. Pass --acked skip if the server kept its data, "
                 "or --acked resend to send the acked items again and count those that are no "

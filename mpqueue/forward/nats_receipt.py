@@ -14,7 +14,7 @@ following is enough. If there is none, the operator must choose whether to resen
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
 The sink needs the same evidence in two other cases. One is that it has refused the stream because
-of a limit that discards messages, such as `max_age`. The other is that the queue was forwarded to
+of an unsafe setting, such as `max_age`. The other is that the queue was forwarded to
 another sink in the meantime, which replaced the receipt.
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed

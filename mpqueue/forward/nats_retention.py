@@ -36,9 +36,52 @@ async def find_consumers(
     }
 
 
-def discarding_limit(config: api.StreamConfig) -> str | None:
+def find_weakness(
+    config: api.StreamConfig, subject: str, version: tuple[int, ...], clustered: bool
+) -> str | None:
+    """Describe how the stream could lose messages unnoticed, and the remedy, or return None."""
+    shared = config.subjects != [subject] or config.sources
+    if config.retention != api.RetentionPolicy.LIMITS and shared:
+        return (
+            f"the stream {config.name} removes consumed messages and accepts other publishers, so "
+            "messages lost in a rollback would appear to be consumed; use limits retention or a "
+            f"stream with only the subject {subject}"
+        )
+    if config.storage == api.StorageType.MEMORY:
+        return (
+            f"the stream {config.name} is stored in memory, so a restart would empty it; use file "
+            "storage"
+        )
+    if limit := _discarding_limit(config, version):
+        return (
+            f"the stream {config.name} discards unread messages when it reaches {limit}; remove "
+            "the limit, replace it with max_msgs and discard=new (max_bytes with discard=new is "
+            "safe only in NATS 2.10.5 or later)"
+        )
+    # The client may be connected to another server of the cluster, so it would not notice a restart
+    # of the only server that stores the stream.
+    if clustered and config.num_replicas == 1:
+        return (
+            f"the stream {config.name} has one replica in a cluster, so messages lost in a restart "
+            f"of its server could appear to be purged; run nats stream edit {config.name} "
+            "--replicas 3"
+        )
+    if clustered and version < (2, 10):
+        return (
+            f"the cluster has a server with NATS {version[0]}.{version[1]}, which cannot sync "
+            "every write, so a power cut on one replica can lose confirmed messages; upgrade to "
+            "2.10 or later and set sync_interval: always"
+        )
+    return None
+
+
+def _discarding_limit(config: api.StreamConfig, version: tuple[int, ...]) -> str | None:
     """Return the limit at which the stream drops its oldest messages, if it has one."""
     names = [] if config.discard == api.DiscardPolicy.NEW else ["max_msgs", "max_bytes"]
+    if version < (2, 10, 5):
+        # These servers admit a message without counting its overhead, and then remove the oldest
+        # messages to get back under the limit.
+        names.append("max_bytes")
     names.append("max_age")
     if not config.discard_new_per_subject:
         names.append("max_msgs_per_subject")

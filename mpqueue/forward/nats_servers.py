@@ -45,10 +45,10 @@ class Servers:
 
     @property
     def version(self) -> tuple[int, ...]:
-        """The lowest major and minor version among the replicas and the connected server."""
+        """The lowest version among the replicas and the connected server."""
         texts = [self._replies[name][1] for name in self._names & self._replies.keys()]
         texts.append(self._client._server_info["version"])
-        return min(tuple(map(int, re.findall(r"\d+", text)[:2])) for text in texts)
+        return min(tuple(map(int, re.findall(r"\d+", text)[:3])) for text in texts)
 
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.

@@ -22,7 +22,7 @@ it saves the identity of the table and its files in its receipt. TRUNCATE replac
 does making the table unlogged, which lets a crash empty it. If the files have changed and this
 queue's last row is missing, the operator decides whether to resend. No decision is needed if
 readers had already deleted all of the queue's rows at the last check, which the receipt also
-records.
+records. A partition that was replaced counts as a change of the files. See `postgres_partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -54,6 +54,7 @@ from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
+from mpqueue.forward.postgres_partitions import compare_partitions
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import check
@@ -113,6 +114,16 @@ _FILES = (
     "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
     "|| 'mpq_message'::regclass::oid) AS r WHERE pg_relation_filenode(r) <> r)"
 )
+_PARTITIONS = (
+    "(SELECT coalesce(string_agg(concat(oid, ' ', md5(pg_get_expr(relpartbound, oid))), chr(10)), "
+    "'') FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
+    "WHERE isleaf AND level > 0)"
+)
+# Unlike _FILES, this value changes if a partition is added or dropped.
+_ALL_FILES = (
+    "pg_relation_filenode('mpq_message'), (SELECT string_agg(pg_relation_filenode(relid)::text, "
+    "' ' ORDER BY relid) FROM pg_partition_tree('mpq_message'))"
+)
 _IDENTITY = (
     f"concat_ws(' ', 'mpq_message'::regclass::oid, {_FILES}, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
@@ -129,7 +140,7 @@ _LOCATION = (
     "concat_ws(' ', 'mpq_message'::regclass::oid, %s, "
     "extract(epoch FROM pg_postmaster_start_time()))"
 )
-_PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # Cheaper than _FILES, but omits partitions.
+_PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # A cheaper _ALL_FILES for a plain table.
 
 # In binary COPY, each field is prefixed by its length, and times are microseconds since 2000.
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
@@ -141,8 +152,10 @@ _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
 # The low bits of a receipt hold a hash that identifies mpq_message. If the table had no rows of
-# this queue when the receipt was made, the higher bits hold the sequence number of the sink offset.
-_IDENTITY_BITS = 32
+# this queue when the receipt was made, the next bits hold the sequence number of the sink offset.
+# The highest bits hold a summary of the partitions.
+_IDENTITY_BITS, _PARTITIONS_SHIFT = 32, 96
+_DRAINED_MASK = (1 << _PARTITIONS_SHIFT) - (1 << _IDENTITY_BITS)
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -274,7 +287,7 @@ class PostgresTables:
         offset, which must have been read before this call.
         """
         execute, previous = self._session.execute, self.receipt
-        where = f"{_IDENTITY}, {self._location_query()}"
+        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
         try:
             *found, has_rows, has_last = execute(
@@ -289,21 +302,28 @@ class PostgresTables:
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
             *found, has_rows, has_last = execute(f"SELECT {where}, true, false").fetchone()
         # A SQL_ASCII database returns text as bytes.
-        identity, self._location = (v if isinstance(v, bytes) else v.encode() for v in found)
+        identity, self._location, listing = (
+            v if isinstance(v, bytes) else v.encode() for v in found
+        )
         table = _native.xxh64(identity + self._cluster.encode()) >> 64 - _IDENTITY_BITS or 1
-        self.receipt = table if has_rows else table | max(0, last[1]) << _IDENTITY_BITS
-        drained_at, known_table = divmod(max(previous, ~previous), 1 << _IDENTITY_BITS)
-        return bool(previous) and not (known_table == table or drained_at == last[1] or has_last)
+        summary, rest = divmod(max(previous, ~previous), 1 << _PARTITIONS_SHIFT)
+        drained_at, known_table = divmod(rest, 1 << _IDENTITY_BITS)
+        summary, replaced = compare_partitions(summary if known_table == table else 0, listing)
+        drained = 0 if has_rows else max(0, last[1])
+        self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
+        same = known_table == table and not replaced
+        return bool(previous) and not (same or drained_at == last[1] or has_last)
 
     def _location_query(self) -> str:
-        return _LOCATION % (_PLAIN_FILE if self._plain else _FILES)
+        return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self) -> bool:
         if (choice := self._acked()) is None:
             raise SinkRefused(
-                "mpq_message may have been replaced, truncated or rewritten, and this queue's last "
-                "row does not show that it is intact, so unread rows may have been lost. Pass "
-                "--acked resend to send the acked items again, or --acked skip if no row was lost"
+                "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
+                "partitions, and this queue's last row does not show that it is intact, so unread "
+                "rows may have been lost. Pass --acked resend to send the acked items again, or "
+                "--acked skip if no row was lost"
             )
         return choice == "resend"
 
@@ -344,7 +364,7 @@ class PostgresTables:
         epoch = batch[0].offset[0]
         if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
-        self.receipt %= 1 << _IDENTITY_BITS
+        self.receipt &= ~_DRAINED_MASK
         stored: set[Offset] | None = None
         with self._errors():
             while True:

@@ -51,7 +51,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import Sink, SinkDiscards, SinkLost, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
 """The maximum number of items after the current batch that can be sent without another sync.
@@ -336,11 +336,13 @@ class Reconciler:
 
     @contextmanager
     def remembering_discards(self) -> Iterator[None]:
-        """Update the saved receipts if the block raises SinkDiscards."""
+        """Update the saved receipts if the block fails because the sink can discard records."""
         try:
             yield
-        except SinkDiscards as error:
-            file, distrust = self._file, error.distrust
+        except SinkError as error:
+            file, distrust = self._file, error._distrust
+            if distrust is None:
+                raise
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
             state = file.state._replace(receipt=distrust(file.state.receipt))
             if (bases, state) != (file.bases, file.state):

@@ -48,6 +48,12 @@ _CLIENTS = {"nats": "nats", "postgres": "psycopg", "redis": "redis"}
 class SinkError(MpqueueError):
     """The base class of sink errors."""
 
+    # A sink sets this attribute if one of its settings may have discarded confirmed records. The
+    # operator may repair the setting before the next connection, so the forwarder replaces each
+    # saved receipt with `_distrust(receipt)`. Given such a receipt, the sink no longer assumes that
+    # readers removed the missing records.
+    _distrust: Callable[[int], int] | None = None
+
 
 class SinkUnavailable(SinkError):
     """The sink is unreachable, full or too slow. The operation can be retried."""
@@ -55,17 +61,6 @@ class SinkUnavailable(SinkError):
 
 class SinkRefused(SinkError):
     """The sink is misconfigured or does not match the queue. Retrying will not help."""
-
-
-class SinkDiscards(SinkRefused):
-    """A setting of the sink may have discarded confirmed records.
-
-    The operator may remove the setting before the next run, so the forwarder must remember that it
-    existed. It does so by replacing each saved receipt with `distrust(receipt)`. Given such a
-    receipt, the sink no longer assumes that readers removed the missing records.
-    """
-
-    distrust: Callable[[int], int]
 
 
 class SinkLost(SinkError):

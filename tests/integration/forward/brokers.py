@@ -384,7 +384,12 @@ class Nats(Broker):
     def limit_space(self, bytes_more: int) -> None:
         async def change(js: Any) -> None:
             found = await js.stream_info("mpq")
-            found.config.max_bytes = found.state.bytes + bytes_more if bytes_more else -1
+            version = js._nc.connected_server_version
+            if (version.major, version.minor, version.patch) >= (2, 10, 5):
+                found.config.max_bytes = found.state.bytes + bytes_more if bytes_more else -1
+            else:  # The forwarder refuses max_bytes. Allow one message for every 256 KiB instead.
+                more = bytes_more >> 18
+                found.config.max_msgs = found.state.messages + more if more else -1
             await js.update_stream(found.config)
 
         self.call(change)

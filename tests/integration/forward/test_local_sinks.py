@@ -423,8 +423,9 @@ def test_a_choice_applies_only_to_the_first_connection(
 
 
 @pytest.mark.parametrize("command", ["forward", "logd"])
+@pytest.mark.parametrize("state", ["kept", "lost"])
 def test_corruption_is_reported_by_the_next_run_if_a_run_fails(
-    open_queue: OpenQueue, spool: Path, tmp_path: Path, command: str
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, command: str, state: str
 ) -> None:
     q, out = open_queue(), tmp_path / "out"
     q.put_many([b"first", b"corrupt item", b"last"], atomic=False)
@@ -436,6 +437,9 @@ def test_corruption_is_reported_by_the_next_run_if_a_run_fails(
     arguments = [command, str(spool), *options, *["--until-empty"] * (command == "logd")]
     with mock.patch.object(Forwarder, "_pump", side_effect=skip_and_fail):
         assert main(arguments) == 74
+    if state == "lost":
+        (spool / command).unlink()
+        arguments += ["--acked=skip"] * (command == "forward")
     assert [main(arguments), main(arguments)] == [5, 0]
 
 

@@ -66,7 +66,8 @@ def _names(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         found = inspect.getattr_static(value, member)
         yield f"{name}.{member}", _signature(getattr(value, member)) if callable(found) else None
     for field in getattr(value, "__annotations__", ()):
-        yield f"{name}.{field}", None
+        if not field.startswith("_"):
+            yield f"{name}.{field}", None
 
 
 def _signature(value: Any) -> list[list[str]] | None:
