@@ -218,7 +218,7 @@ def decode(body: bytes) -> logging.LogRecord:
     Raises:
         ValueError: The body is not a valid log record.
     """
-    start, separator, rest = body.partition(_AFTER_SOURCE)
+    start, separator, rest = bytes(body).partition(_AFTER_SOURCE)
     if separator and len(start) <= _CACHED_SOURCE_BYTES and (source := _decode_source(start)):
         value = _parse(b'{"created":' + rest)
     else:

@@ -193,3 +193,8 @@ def test_a_mutable_source_field_is_not_cached() -> None:
     for text in ("first", "second"):
         name.args = (text,)
         assert decode(encode(record)).threadName == text
+
+
+@pytest.mark.parametrize("kind", [bytearray, memoryview])
+def test_any_buffer_can_be_decoded(kind: type) -> None:
+    assert decode(kind(encode(_record("m")))).getMessage() == "m"
