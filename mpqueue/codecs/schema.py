@@ -31,13 +31,15 @@ def has_loose_equality(type: Any) -> bool:
     some enums ignore their class in comparisons, and dataclasses can ignore fields.
     """
     from msgspec import Struct
-    from msgspec.inspect import DataclassType, EnumType, NamedTupleType, type_info
+    from msgspec.inspect import DataclassType, EnumType, NamedTupleType, StructType, type_info
 
     pending: list[Any] = [type_info(type)]
     seen = set()
     while pending:
         if isinstance(node := pending.pop(), NamedTupleType | EnumType | DataclassType):
             return True
+        if isinstance(node, StructType) and node.cls.__eq__ is not Struct.__eq__:
+            return True  # A custom comparison can ignore fields.
         if id(node) not in seen:
             seen.add(id(node))
             names = node.__struct_fields__ if isinstance(node, Struct) else ()

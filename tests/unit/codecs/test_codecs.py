@@ -381,3 +381,11 @@ def test_optional_libraries_are_imported_lazily(
         """,
         tmp_path / "spool",
     )
+
+
+def test_a_custom_comparison_does_not_hide_a_changed_value() -> None:
+    msgspec = pytest.importorskip("msgspec")
+    fields = [("value", float | None)]
+    reading = msgspec.defstruct("Reading", fields, namespace={"__eq__": lambda *_: True})
+    with pytest.raises(ValueError, match="JSON"):
+        codecs.Msgspec(reading).encode(reading(float("nan")))
