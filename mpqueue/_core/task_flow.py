@@ -18,6 +18,7 @@ import inspect
 from functools import lru_cache
 from types import CodeType, FrameType
 
+from mpqueue._util.call_stack import is_application
 from mpqueue._util.control_flow import ControlFlow
 from mpqueue._util.yield_check import follows_yield
 from mpqueue.exceptions import UnsettledItem
@@ -66,7 +67,8 @@ class TaskFlow:
         """
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):
-            if not _is_relevant(code := frame.f_code):
+            # Skip the event loop's own frames. Trio, for example, runs its loop in a generator.
+            if not (_is_relevant(code := frame.f_code) and is_application(frame)):
                 continue
             verdict = _judge(code, self._gets.get(code, frozenset()), frame.f_lasti)
             if verdict is Verdict.YIELDS:

@@ -13,7 +13,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
-from mpqueue._native import interrupts, is_shutdown
+from mpqueue._native import cancellation_is_shutdown, interrupts, is_shutdown
 from mpqueue._util import blame, uncommitted
 from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
@@ -242,7 +242,7 @@ class StoreItem(Generic[T]):
         if self._settled:
             return
         if kind is None and not self._rejected:
-            canceled = task_cancellations() > self._cancellations and is_shutdown(None)
+            canceled = task_cancellations() > self._cancellations and cancellation_is_shutdown()
             if canceled or interrupts() > self._interrupts:
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
                 # the item without counting an attempt.

@@ -34,7 +34,7 @@ struct block_events block_events(struct state *state)
 int block_is_unfinished(struct state *state, struct block_events before)
 {
     if (interrupts_count() > before.interrupts ||
-        (task_cancellations(state) > before.cancellations && is_shutdown(NULL)))
+        (task_cancellations(state) > before.cancellations && cancellation_is_shutdown()))
         return 1;
     return LIKELY(puts_started == before.puts) ? 0 : refuse_uncommitted(before.puts);
 }

@@ -110,7 +110,9 @@ static PyMethodDef functions[] = {
      "Return whether an exception indicates an orderly shutdown, as mpqueue.Item defines it.\n"
      "For None, return whether asyncio.run() is stopping in an orderly way."},
     {"watch_interrupts", module_watch_interrupts, METH_NOARGS,
-     "Start counting the signals that raise KeyboardInterrupt."},
+     "Start counting SIGINT and SIGTERM, if their handlers always raise an exception."},
+    {"cancellation_is_shutdown", module_cancellation_is_shutdown, METH_NOARGS,
+     "Return whether asyncio.run() is stopping or the program has handled SIGINT or SIGTERM."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},

@@ -682,11 +682,15 @@ int refuse_uncommitted(unsigned long long before);
 PyObject *module_count_put(PyObject *module, PyObject *ignored);
 PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 
-/* Starts counting the signals that raise KeyboardInterrupt (see interrupts.c). Never raises. */
+/* Starts counting the signals that raise an exception (see interrupts.c). Never raises. */
 void interrupts_watch(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */
 unsigned interrupts_count(void);
+/* Returns whether a task that is canceled now is probably being canceled to stop the program:
+ * asyncio.run() is stopping, or the program has handled SIGINT or SIGTERM without an exception. */
+bool cancellation_is_shutdown(void);
+PyObject *module_cancellation_is_shutdown(PyObject *module, PyObject *ignored);
 PyObject *module_watch_interrupts(PyObject *module, PyObject *ignored);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 /* Call this function just before closing, so that the close does not use up attempts needlessly.

@@ -1,12 +1,15 @@
-"""Work that Ctrl-C interrupts is not acked, even if the application catches KeyboardInterrupt."""
+"""Work that a signal interrupts is not acked, even if the application catches the exception."""
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,7 +27,7 @@ def q(request: pytest.FixtureRequest, spool: Path) -> Iterator[Any]:
 
 
 def work(body: bytes, number: int = signal.SIGINT) -> None:
-    with suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt, SystemExit):
         if body == b"interrupted":
             signal.raise_signal(number)
 
@@ -33,9 +36,23 @@ def remaining(consumer: Any) -> list[bytes]:
     return [item.body for item in consumer.drain(ack="on_read")]
 
 
+def raise_exit(number: int, _: object) -> None:
+    raise SystemExit(128 + number)
+
+
+def exit_on_another_signal(number: int, _: object) -> None:
+    if number != signal.SIGINT:
+        sys.exit(1)
+
+
+def call_a_method_named_exit(*_: object) -> None:
+    SimpleNamespace(exit=int).exit()
+
+
+@pytest.mark.parametrize("handler", [signal.default_int_handler, lambda *_: sys.exit(), raise_exit])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_with_block_releases_the_interrupted_item(q: Any, number: int) -> None:
-    previous = signal.signal(number, signal.default_int_handler)
+def test_a_with_block_releases_the_interrupted_item(q: Any, number: int, handler: Any) -> None:
+    previous = signal.signal(number, handler)
     try:
         with q.consumer() as consumer:
             for item in consumer.drain():
@@ -74,6 +91,32 @@ def test_a_handler_that_does_not_raise_lets_the_item_finish(q: Any) -> None:
         finally:
             signal.signal(signal.SIGINT, previous)
     assert len(q) == 0
+
+
+@pytest.mark.parametrize("handler", [exit_on_another_signal, call_a_method_named_exit])
+def test_a_handler_that_may_return_lets_the_item_finish(q: Any, handler: Any) -> None:
+    previous = signal.signal(signal.SIGINT, handler)
+    try:
+        with q.consumer() as consumer:
+            for item in consumer.drain():
+                with item:
+                    work(item.body)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert len(q) == 0
+
+
+def test_a_block_that_catches_a_cancellation_by_a_signal_handler_does_not_ack(q: Any) -> None:
+    async def main() -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        with q.consumer() as consumer, consumer.reserve(), suppress(asyncio.CancelledError):
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Event().wait()
+
+    asyncio.run(main())
+    assert len(q) == 6
 
 
 def test_other_threads_are_not_interrupted(q: Any) -> None:

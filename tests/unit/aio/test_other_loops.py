@@ -59,6 +59,19 @@ def test_trio(open_queue: OpenQueue) -> None:
         trio.run(consume, c)
 
 
+def test_task_done_works_in_a_trio_task(open_queue: OpenQueue) -> None:
+    trio = pytest.importorskip("trio")
+    q = open_queue()
+    q.put_many([b"a", b"b"])
+
+    async def consume() -> None:
+        for _ in range(2):
+            q.task_done(await trio.to_thread.run_sync(q.get))
+
+    trio.run(consume)
+    assert len(q) == 0
+
+
 def test_gevent(open_queue: OpenQueue) -> None:
     gevent = pytest.importorskip("gevent")
     socket = pytest.importorskip("gevent.socket")
