@@ -42,7 +42,9 @@ BATCH = 1000
 
 _POLL_S = 1.0
 
-_REPEATED = ", so repeating this import would put items twice; resume it with --skip N instead"
+_REPEATED = (
+    ", so repeating this import would put items twice; resume it with --skip N on the same input"
+)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -62,7 +64,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_count(
         parser,
         "--skip",
-        "skip the first N items, to resume an interrupted import",
+        "skip the first N items, to resume an import of exactly the same input",
         type=arguments.int_range(0, arguments.COUNT_MAX),
         default=0,
     )
@@ -178,6 +180,8 @@ class _Importer:
         self._ids: set[bytes] | None = None
         self._ticket: int | None = None
         self._to_skip = skip
+        self._skipped = 0
+        self._deduplicated = True  # Whether a second run would recognize every item put so far.
         self._piped = piped
         self._stall_timeout = stall_timeout
         self.done = 0
@@ -196,6 +200,7 @@ class _Importer:
                 "omit --skip; otherwise, redirect it from a file"
             )
         self._to_skip -= first
+        self._skipped += first
         self.done += first
         for entry in self._put_ordinary(entries[first:]):
             framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
@@ -395,10 +400,20 @@ class _Importer:
             self._ticket = ticket
 
     def _how_to_resume(self, entry: framing.Entry) -> str:
-        remedy = f"resume with --skip {self.done}"
-        if self._is_repeatable(entry):
-            return remedy
-        return f"run `mpqueue get` again, or save other input in a file and {remedy}"
+        """Return the safest way to continue at `entry`.
+
+        A count is the last resort, because a new export omits the items that were acked meanwhile.
+        """
+        by_count = f"resume with --skip {self.done}"
+        if not self._is_repeatable(entry):
+            return f"run `mpqueue get` again, or save other input in a file and {by_count}"
+        if self._deduplicated and not self._skipped:
+            return "run the same command again, which skips the items that were already imported"
+        by_count += " if the input is exactly the same"
+        if entry.codec is None or not entry.id:
+            return by_count
+        seq = (entry.location or entry.id).rpartition(b":")[2].decode()
+        return f"{by_count}, or import the output of `mpqueue export --from {seq}` without --skip"
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.
@@ -407,14 +422,20 @@ class _Importer:
         during the import, so that the warning appears even if the import is killed.
         """
         if self._window is None:
-            self._warn("the queue has no key_window" + _REPEATED)
+            self._warn_not_deduplicated("the queue has no key_window")
         elif key is None:
-            self._warn("some items were stored without a key for deduplication" + _REPEATED)
+            self._warn_not_deduplicated("some items were stored without a key for deduplication")
         elif self.done > self._window and not self._exceeded:
             self._exceeded = True
-            self._warn(f"the input has more items than key_window ({self._window})" + _REPEATED)
+            self._warn_not_deduplicated(
+                f"the input has more items than key_window ({self._window})"
+            )
         if entry.metadata is not None and entry.metadata.origin.startswith(self._uuid):
             self._warn("some items originated in this queue; unacked ones may now be queued twice")
+
+    def _warn_not_deduplicated(self, cause: str) -> None:
+        self._deduplicated = False
+        self._warn(cause + _REPEATED)
 
     def _warn(self, text: str) -> None:
         if text not in self._warned:
@@ -425,8 +446,10 @@ class _Importer:
         """Return a summary of how many items were put and skipped."""
         put = queues.put_count(self._queue, self._put)
         text = f"{self._queue.path}: {count(put, 'item', 'were')} put"
-        if self.done > put:
-            text += f", {self.done - put} already imported"
+        if (known := self.done - self._skipped - put) > 0:
+            text += f", {known} already imported"
+        if self._skipped:
+            text += f", {self._skipped} skipped by --skip without being checked"
         return text if self._ticket is None else f"{text}, but they may not be durable"
 
 

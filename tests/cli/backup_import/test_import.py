@@ -172,7 +172,9 @@ def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
     assert code == 2
     assert "3 items were put" in stderr
     assert "line 4 is not a JSON object" in stderr
-    assert run("import", spool, "--skip", 3, stdin=b"\n".join(lines))[0] == 0
+    code, _, stderr = run("import", spool, "--skip", 3, stdin=b"\n".join(lines))
+    assert code == 0
+    assert stderr.endswith("2 items were put, 3 skipped by --skip without being checked\n")
     assert [row[0] for row in drained(spool)] == [b"0", b"1", b"2", b"3", b"4"]
 
 
@@ -567,6 +569,28 @@ def test_encryption_is_not_dropped_by_accident(
     assert run("import", tmp_path / "plain", stdin=data)[0] == 2
 
 
+@pytest.mark.parametrize("key_window", [None, 2, 100])
+def test_the_printed_remedy_loses_nothing_after_acks_in_the_source(
+    run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch, key_window: int | None
+) -> None:
+    monkeypatch.setattr(import_, "_POLL_S", 0.001)
+    monkeypatch.setattr(stall, "NO_CONSUMER_S", 0.0)
+    target, bodies = spool.with_name("target"), [b"%d" % number for number in range(8)]
+    mpqueue.Queue(target, capacity=4, key_window=key_window).close()
+    with mpqueue.Queue(spool) as source, source.consumer() as consumer:
+        source.put_many(bodies)
+        code, _, stderr = run("import", target, stdin=run("export", spool)[1])
+        assert code == 6
+        consumer.take()
+        consumer.take()
+    start = re.findall(r"`mpqueue export (--from \d+)`", stderr)
+    assert ("run the same command again" in stderr) == (key_window == 100) == (not start)
+    received = [row[0] for row in drained(target)]
+    data = run("export", spool, *" ".join(start).split())[1]
+    assert run("import", target, stdin=data)[0] == 0
+    assert received + [row[0] for row in drained(target)] == bodies
+
+
 def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
     run: Run, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -575,7 +599,7 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
     data = b"".join(b'{"body": "%d"}\n' % number for number in range(5))
     with mpqueue.Queue(spool, capacity=2) as queue:
         code, _, stderr = run("import", spool, stdin=data)
-        assert (code, "resume with --skip 2\n" in stderr) == (6, True), stderr
+        assert (code, "resume with --skip 2 if the input" in stderr) == (6, True), stderr
         with queue.consumer() as consumer:
             code, _, stderr = run(
                 "import", spool, "--skip", 2, "--stall-timeout", "1ms", stdin=data
