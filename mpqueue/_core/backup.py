@@ -328,12 +328,15 @@ class _Snapshot:
         One backup can be restored several times, and each restored queue needs a different UUID
         too. Recovery therefore generates another one when such a queue is first opened.
 
-        `meta` is read again here because it stores upper bounds on the sequence numbers and segment
-        numbers in use, and these must cover everything that was copied.
+        `meta` is read again here because it stores an upper bound on the sequence numbers in use,
+        which must cover everything that was copied. The bound on segment numbers is made exact, so
+        that newer segments can be recognized if the copy is restored over an existing queue.
         """
         values = max(intact_meta_slots(self._directory), key=itemgetter("number"))
         previous = [*self._meta.previous_uuids, (self._meta.uuid, values["epoch"])]
         previous = previous[-layout.MAX_PREVIOUS_UUIDS :]
+        last, offset = layout.position_parts(self._end)
+        values["generation_high_water"] = max(1, last + (offset >= layout.SEGMENT_FIRST))
         values["own_uuid"] = uuid4().bytes
         values["previous_uuid_count"] = len(previous)
         values["previous_uuids"] = b"".join(

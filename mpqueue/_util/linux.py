@@ -96,9 +96,12 @@ def set_lock(descriptor: int, kind: int, start: int, length: int) -> None:
     fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, length, 0))
 
 
-def is_locked(descriptor: int, byte: int) -> bool:
-    """Return whether another open file description has locked the byte at the given offset."""
-    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
+def is_locked(descriptor: int, byte: int, length: int = 1) -> bool:
+    """Return whether another open file description has locked any of `length` bytes at `byte`.
+
+    A length of 0 stands for all bytes from that offset on.
+    """
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, length, 0)
     kind: int = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_OFD_GETLK, query))[0]
     return kind != fcntl.F_UNLCK
 

@@ -1,8 +1,8 @@
 """Read the shared control file without locking, and check which members are alive.
 
 A control file is current if it was built since the last boot for this meta file and epoch, has the
-newest format version, and is not corrupt. Only a current control file describes the state of the
-queue.
+newest format version, and is not corrupt, and if the queue was not restored afterwards. Only a
+current control file describes the state of the queue.
 """
 
 from __future__ import annotations
@@ -80,6 +80,9 @@ def read_control(directory: Path, meta: Meta) -> Control | None:
             return None
         values = layout.CONTROL.unpack(raw)
         if reason := _control_reason(raw, values, meta, directory / "meta"):
+            return Control(False, reason, values, {}, {}, {}, raw)
+        if meta.is_unopened_backup or _files_changed(directory, descriptor, values["files_stamp"]):
+            reason = "the queue's files were restored or changed by another program"
             return Control(False, reason, values, {}, {}, {}, raw)
         try:
             consumer = _consumer(descriptor)
@@ -175,6 +178,25 @@ def _control_reason(raw: bytes, values: Mapping[str, Any], meta: Meta, path: Pat
     if len(raw) < values["total_bytes"]:
         return "it is truncated"
     return ""
+
+
+def _files_changed(directory: Path, descriptor: int, recorded: int) -> bool:
+    """Return whether the next open will rebuild the control file because its stamp is out of date.
+
+    The stamp is computed as in mpq_files_stamp(). Recovery checks it only if no member is alive.
+    """
+    changed = (directory / "meta").stat().st_ctime_ns
+    stamp = xxh64(struct.pack("<q", changed), os.fstat(descriptor).st_ino)
+    if not recorded or not changed or recorded == stamp:
+        return False
+    with descriptors.closing(open_file(directory / "meta")) as meta:
+        # Each member locks one byte after BYTE_MEMBERS, whereas recovery locks the whole range.
+        first = layout.BYTE_MEMBERS
+        if linux.is_locked(meta, first, 0) and not linux.is_locked(meta, first):
+            return False
+    # A member may have updated both `meta` and the stamp, and then closed the queue.
+    latest = os.pread(descriptor, 8, layout.CONTROL.offset("files_stamp"))
+    return int.from_bytes(latest, "little") == recorded
 
 
 def _beyond_tail(values: Mapping[str, Any], tail: Mapping[str, int]) -> str:

@@ -66,6 +66,11 @@ class Meta(NamedTuple):
     version: int
     window_items: int
 
+    @property
+    def is_unopened_backup(self) -> bool:
+        """Whether the queue is a backup that has never been opened, and so has no control file."""
+        return bool(self.previous_uuids) and self.previous_uuids[-1][1] == self.epoch
+
     def uuid_in(self, epoch: int) -> str:
         """Return the UUID that appears in the IDs of items put during an epoch.
 

@@ -27,11 +27,13 @@ class LossBounds(NamedTuple):
         position: Data before this position cannot have been lost to a power cut.
         accepted: The lifetime total of accepted items.
         resolved: The lifetime total of resolved items, or -1 if unknown.
+        tail: The tail position that the control file records, or -1 if unknown.
     """
 
     position: int
     accepted: int
     resolved: int
+    tail: int = -1
 
 
 def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
@@ -48,9 +50,10 @@ def read_loss_bounds(control: Control | None, meta: Meta) -> LossBounds:
     consumers = _valid_copies(values["consumer_record"], layout.CONSUMER_RECORD)
     accepted = max((tail["items"] for tail in tails), default=0)
     resolved = max((consumer["totals"][0] for consumer in consumers), default=-1)
+    end = max((tail["position"] for tail in tails), default=-1)
     if not this_boot:
-        return LossBounds(0, min(accepted, values["durable_items"]), resolved)
-    return LossBounds(max((tail["position"] for tail in tails), default=0), accepted, resolved)
+        return LossBounds(0, min(accepted, values["durable_items"]), resolved, end)
+    return LossBounds(max(0, end), accepted, resolved, end)
 
 
 def _valid_copies(data: bytes, record: layout.Layout) -> list[dict[str, Any]]:
@@ -67,4 +70,5 @@ def _same_queue_and_epoch(control: Control, meta: Meta) -> bool:
         and values["identity_hash"] == xxh64(identity, 0)
         and values["uuid"] == bytes.fromhex(meta.files_uuid)
         and values["epoch"] == meta.epoch
+        and not meta.is_unopened_backup
     )

@@ -59,7 +59,7 @@ class Scan:
 
     def __init__(self, source: Source, deep: bool, resolved: bool) -> None:
         """List the segments. See `Inspection.scan` for the arguments."""
-        names = list_segments(source.directory)
+        names = _own_segments(source)
         if source.control is None:
             source = _with_watermarks(source, names)
         self._source = source
@@ -366,6 +366,24 @@ class Scan:
         return self._nothing_left and used > max(0, layout.position_parts(position)[0])
 
 
+def _own_segments(source: Source) -> dict[int, str]:
+    """List the segments, except for those left over from a queue that a restore has replaced.
+
+    Recovery quarantines the same segments, in mpq_quarantine_abandoned().
+    """
+    names, meta = list_segments(source.directory), source.meta
+    backup = meta.is_unopened_backup
+    end = layout.position(meta.generation_high_water, 0) if backup else source.loss_bounds.tail
+    if source.control is not None or end < 0:
+        return names
+    for generation in [number for number in names if layout.position(number, 0) >= end]:
+        if (segment := open_segment(source.directory, generation, meta)) is not None:
+            with closing(segment):
+                if segment.roll is not None and (backup or segment.roll.epoch != meta.epoch):
+                    del names[generation]
+    return names
+
+
 def start_after_detached(source: Source) -> tuple[int, int] | None:
     """Infer the sequence number and position of the start of the ack window from the segments.
 
@@ -374,7 +392,7 @@ def start_after_detached(source: Source) -> tuple[int, int] | None:
     Return None if there is none.
     """
     following, seq = 0, 0
-    for generation in reversed(list_segments(source.directory)):
+    for generation in reversed(_own_segments(source)):
         segment = open_segment(source.directory, generation, source.meta)
         if segment is not None:
             with closing(segment):

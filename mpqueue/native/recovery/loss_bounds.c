@@ -13,6 +13,7 @@
 
 #include "shm/control.h"
 #include "shm/handle.h"
+#include "shm/meta.h"
 #include "log/segment.h"
 #include "log/segment_check.h"
 #include "log/generations.h"
@@ -35,7 +36,8 @@ static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_s
 {
     return head->magic == MPQ_CONTROL_MAGIC && head->version == MPQ_FORMAT_VERSION &&
            head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
-           memcmp(head->uuid, meta->uuid, 16) == 0 && head->epoch == meta->epoch;
+           memcmp(head->uuid, meta->uuid, 16) == 0 && head->epoch == meta->epoch &&
+           !mpq_meta_is_unopened_backup(meta);
 }
 
 /* Fills in `bounds` from the tail and the consumer record of the previous control file. Both are
@@ -129,17 +131,21 @@ mpq_status mpq_loss_bounds_load_acks(struct mpq_queue *queue, const struct mpq_m
 }
 
 mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_meta_slot *meta,
-                                    struct mpq_generations *found, struct mpq_error *error)
+                                    struct mpq_generations *found, bool dry_run,
+                                    struct mpq_error *error)
 {
-    struct mpq_control head;
-    int fd;
-    const mpq_status status = open_old_control(queue, meta, &head, &fd, error);
-    if (fd < 0)
-        return status;
-    queue->io->close(queue->io, fd);
-    struct mpq_tail_snapshot tail;
-    if (!mpq_tail_read_verified(&head, &tail))
-        return MPQ_OK;
+    const bool backup = mpq_meta_is_unopened_backup(meta);
+    struct mpq_tail_snapshot tail = {.position = MPQ_POSITION(meta->generation_high_water, 0)};
+    if (!backup) {
+        struct mpq_control head;
+        int fd;
+        const mpq_status status = open_old_control(queue, meta, &head, &fd, error);
+        if (fd < 0)
+            return status;
+        queue->io->close(queue->io, fd);
+        if (!mpq_tail_read_verified(&head, &tail))
+            return MPQ_OK;
+    }
     uint32_t kept = 0;
     for (uint32_t i = 0; i < found->count; i++) {
         const uint64_t generation = found->list[i];
@@ -148,9 +154,10 @@ mpq_status mpq_quarantine_abandoned(struct mpq_queue *queue, const struct mpq_me
             continue;
         struct mpq_roll roll;
         struct mpq_segment *segment = mpq_segment_map(queue, generation, NULL);
-        if (segment != NULL && mpq_roll_read(queue, segment, &roll) && roll.epoch != meta->epoch) {
+        if (segment != NULL && mpq_roll_read(queue, segment, &roll) &&
+            (backup || roll.epoch != meta->epoch)) {
             mpq_segment_evict(queue, generation);
-            if (mpq_segment_quarantine(queue, generation))
+            if (dry_run || mpq_segment_quarantine(queue, generation))
                 kept--;
         }
     }

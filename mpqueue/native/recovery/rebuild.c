@@ -106,8 +106,8 @@ static mpq_status run_rebuild(struct mpq_rebuild_state *r, struct mpq_meta_slot 
     mpq_status status = load_cursor(r, error);
     if (status == MPQ_OK)
         status = mpq_rebuild_load_format_1(r, boot_id, error);
-    if (status == MPQ_OK && !r->options->dry_run)
-        status = mpq_quarantine_abandoned(r->queue, meta, found, error);
+    if (status == MPQ_OK)
+        status = mpq_quarantine_abandoned(r->queue, meta, found, r->options->dry_run, error);
     if (status == MPQ_OK) {
         restore_window(r);
         if (r->options->dry_run)

@@ -118,12 +118,10 @@ static struct mpq_tail_snapshot compute_tail(const struct mpq_rebuild_state *r,
     } else {
         uint64_t used =
             mpq_max64(MPQ_POSITION_GEN(r->window_position), meta->generation_high_water - 1);
+        /* No frames remain after the window start, so it will move to the new tail. Held and
+         * retained items must stay below the window start, so place the tail after every file. */
         if (found->count != 0)
-            used = mpq_max64(used, found->list[found->count - 1]);
-        /* No frames remain after the window start, so it will move to the new tail. Held items must
-         * stay below the window start, so place the tail after the last segment that has any. */
-        if (r->held.count != 0)
-            used = mpq_max64(used, r->held.list[r->held.count - 1] + 1);
+            used = mpq_max64(used, found->list[found->count - 1] + 1);
         tail.position = MPQ_POSITION(used + (r->missing_end != 0 ? 2 : 0), 0);
     }
     if (r->valid != 0)
@@ -355,8 +353,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         r->window_position =
             r->missing_end != 0 ? MPQ_POSITION(tail_generation - 1, 0) : tail.position;
     /* Each restored copy of a backup is a separate queue with its own UUID. */
-    r->restored = meta->previous_uuid_count != 0 &&
-                  meta->previous_uuids[meta->previous_uuid_count - 1].epoch == meta->epoch;
+    r->restored = mpq_meta_is_unopened_backup(meta);
     if (r->restored && mpq_uuid_generate(io, meta->own_uuid) != 0)
         return mpq_fail_errno(error, "%s: cannot get random bytes for the queue's UUID",
                               queue->path);

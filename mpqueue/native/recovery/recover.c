@@ -57,7 +57,7 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
            strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0 &&
            head->total_bytes == mpq_control_bytes(&meta->options) &&
            head->total_bytes <= file_bytes && head->ring_entries == MPQ_RING &&
-           head->epoch == meta->epoch;
+           head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);
 }
 
 /* Returns true if the queue's files were replaced with an earlier copy of themselves. Such files

@@ -18,6 +18,14 @@ mpq_status mpq_meta_read(struct mpq_queue *queue, struct mpq_meta_slot *meta,
  * computed. It changes when the meta file is written or the control file is replaced. */
 uint64_t mpq_files_stamp(struct mpq_queue *queue);
 
+/* Returns true if `meta` belongs to a backup that has not been opened yet. A backup has no control
+ * file, so any control file in its directory was left there by the queue that it replaced. */
+static inline bool mpq_meta_is_unopened_backup(const struct mpq_meta_slot *meta)
+{
+    return meta->previous_uuid_count != 0 &&
+           meta->previous_uuids[meta->previous_uuid_count - 1].epoch == meta->epoch;
+}
+
 /* Writes and syncs both slots, and sets errno on failure. The caller holds MPQ_BYTE_META or has
  * exclusive access. */
 mpq_status mpq_meta_write(struct mpq_queue *queue, struct mpq_meta_slot *meta,

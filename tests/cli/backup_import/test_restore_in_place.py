@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from mpqueue.cli import main
+from mpqueue.reader import verify
 
 
 def replace_if_changed(source: str, target: str) -> None:
@@ -47,6 +49,68 @@ def test_restore_over_a_queue(spool: Path, tmp_path: Path, seed: int) -> None:
                     pending.discard(item.body)
                     item.ack()
             assert (len(pending), len(queue)) == (0, 0)
+
+
+@pytest.mark.parametrize("saved", [0, 2, 10])
+@pytest.mark.parametrize("later", [0, 1, 30])
+def test_a_backup_copied_over_a_queue_has_exactly_its_items(
+    spool: Path, tmp_path: Path, saved: int, later: int
+) -> None:
+    bodies = [bytes([number]) * 9000 for number in range(saved)]
+    with mpqueue.Queue(spool, segment_size=65536) as queue, queue.consumer() as consumer:
+        queue.put(b"letter")
+        consumer.reserve().dead_letter("test")
+        for body in bodies:
+            queue.put(body)
+        mpqueue.backup(spool, tmp_path / "old")
+        for _ in range(later):
+            queue.put(bytes(9000))
+        queue.dead.purge()
+        for _ in range(saved + later):
+            consumer.take()
+    shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
+    with mpqueue.inspect(spool) as view:
+        assert ([item.body for item in view.items()], view.unreadable) == (bodies, 0)
+    assert [each for each in verify(spool).findings if each.severity != "note"] == []
+    assert mpqueue.repair(spool, dry_run=True).lost_items == 0
+    assert main(["destroy", str(spool)]) == 2
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        assert [letter.body for letter in queue.dead] == [b"letter"]
+        queue.put(b"new", block=False)
+        assert [consumer.take().body for _ in range(saved + 1)] == [*bodies, b"new"]
+        assert (len(queue), queue.stats().lost_items, queue.stats().torn_items) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("new_epoch", [False, True])
+def test_inspect_agrees_with_recovery_about_a_restored_plain_copy(
+    spool: Path, tmp_path: Path, new_epoch: bool
+) -> None:
+    with mpqueue.Queue(spool, segment_size=65536) as queue:
+        queue.put(b"saved")
+    shutil.copytree(spool, tmp_path / "old")
+    if new_epoch:
+        mpqueue.repair(spool)
+    with mpqueue.Queue(spool) as queue:
+        for _ in range(20):
+            queue.put(bytes(9000))
+    shutil.copytree(tmp_path / "old", spool, dirs_exist_ok=True)
+    with mpqueue.inspect(spool) as view:
+        seen, unreadable = [item.id for item in view.items()], view.unreadable
+    with mpqueue.Queue(spool) as queue, queue.consumer(on_loss=lambda loss: None) as consumer:
+        received = []
+        while (item := consumer.reserve(0)) is not None:
+            received.append(item.id)
+            item.ack()
+        assert (received, queue.stats().lost_items) == (seen, unreadable)
+
+
+def test_changing_the_mode_of_an_open_queue_is_not_a_restore(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue:
+        queue.put(b"item")
+        (spool / "meta").chmod(0o640)
+        with mpqueue.inspect(spool) as view:
+            assert view.trusted
+        assert mpqueue.backup(spool, spool.with_name("copy")).items == 1
 
 
 def test_writing_meta_is_not_a_restore(spool: Path) -> None:
