@@ -23,7 +23,7 @@ from django.utils import timezone
 
 from mpqueue._pool import completion
 from mpqueue._pool.job import current_job
-from mpqueue.django import discovery
+from mpqueue.django import cleanup, discovery
 from mpqueue.exceptions import Reject, Retry
 
 _FIELDS = {"task": str, "args": list, "kwargs": dict, "id": str, "run_after": float | None}
@@ -59,8 +59,10 @@ def run_task(alias: str, queue_name: str, message: Any) -> None:
     db.reset_queries()
     db.close_old_connections()
     try:
-        _call(result)
+        with cleanup.restoring_locale():
+            _call(result)
     finally:
+        cleanup.roll_back(close=False)
         db.close_old_connections()
         close_caches()
 
@@ -116,6 +118,7 @@ def _call(result: TaskResult) -> None:
         # task leaves running.
         value = result.task.func(*context, *result.args, **result.kwargs)
         value = completion.finish(value, async_to_sync(_await))
+        cleanup.require_committed()
     except Retry:
         _finish(sender, result, TaskResultStatus.READY)
         raise
@@ -134,6 +137,9 @@ async def _await(value: Awaitable[object]) -> object:
 
 
 def _finish(sender: type, result: TaskResult, status: TaskResultStatus) -> None:
+    # Roll back before the signal, so that its receivers do not write in the task's transaction. An
+    # exception may also have kept the task from releasing a lock or restoring a session setting.
+    cleanup.roll_back(close=status != TaskResultStatus.SUCCESSFUL)
     # TaskResult is frozen. Django's own backends update it in the same way.
     object.__setattr__(result, "status", status)
     if result.is_finished:

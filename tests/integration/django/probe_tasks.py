@@ -8,9 +8,10 @@ import json
 import os
 
 from asgiref.sync import sync_to_async
-from django.db import connection
+from django.db import connection, transaction
 from django.tasks import task
 from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils import timezone, translation
 from django.utils.functional import SimpleLazyObject
 
 import mpqueue
@@ -91,3 +92,23 @@ def trace_signals():
 
     for signal in (task_enqueued, task_started, task_finished):
         signal.connect(receiver, weak=False)
+
+
+@task
+def leave_open(begin, sql, fail):
+    if begin == "atomic":
+        transaction.atomic().__enter__()
+    elif begin == "manual":
+        transaction.set_autocommit(False)
+    else:
+        connection.cursor().execute(begin)
+    connection.cursor().execute(sql)
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    assert not fail
+
+
+@task
+def save(number):
+    assert (translation.get_language(), timezone.get_current_timezone_name()) == ("en-us", "UTC")
+    connection.cursor().execute("INSERT INTO saved VALUES (%s)", [number])

@@ -324,3 +324,33 @@ def test_workers_use_their_own_working_connections(
             assert exit.code == 9
     """)
     assert len({supervisor, first, second}) == 3
+
+
+@pytest.mark.parametrize("engine", ["sqlite3", "postgresql"])
+def test_a_task_leaves_no_state_for_the_next_one(
+    site: Site, request: pytest.FixtureRequest, engine: str
+) -> None:
+    database = {"ENGINE": f"django.db.backends.{engine}", "CONN_MAX_AGE": None}
+    if engine == "postgresql":
+        host = request.getfixturevalue("server").data.parent
+        database |= {"HOST": str(host), "USER": "tester", "NAME": "postgres"}
+    site.configure(f"DATABASES['default'].update({database}); TIME_ZONE = 'UTC'")
+    ((dead, saved),) = site.python("""
+        from django.core.management import call_command
+        connection.cursor().execute("CREATE TABLE saved (number INTEGER)")
+        write, read = "INSERT INTO saved VALUES (-1)", "SELECT * FROM saved"
+        for begin in ("BEGIN", "atomic", "manual"):
+            for number, arguments in enumerate([(write, True), (write, False), (read, False)]):
+                leave_open.enqueue(begin, *arguments)
+                save.enqueue(number)
+        try:
+            call_command("mpqueue_work", jobs=1, until_empty=True, max_attempts=1)
+        except SystemExit as exit:
+            assert exit.code == 9
+        with connection.cursor() as cursor:
+            cursor.execute(read)
+            saved = [number for (number,) in cursor.fetchall()]
+            cursor.execute("DROP TABLE saved")
+        show([write.encode() in letter.body for letter in backend.get_queue().dead], saved)
+    """)
+    assert (dead, saved) == ([True] * 6, [0, 1, 2] * 3)

@@ -1,0 +1,81 @@
+"""Keep the state that a task leaves behind from affecting the next task in the same worker."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from django import db
+from django.db.transaction import TransactionManagementError
+from django.utils import timezone, translation
+
+from mpqueue._sinks.database import Sqlite
+
+_IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # These are transaction states of libpq.
+
+
+@contextlib.contextmanager
+def restoring_locale() -> Iterator[None]:
+    """Restore the active language and time zone if the block changes them."""
+    language, zone = translation.get_language(), timezone.get_current_timezone()
+    try:
+        yield
+    finally:
+        if timezone.get_current_timezone() != zone:
+            timezone.activate(zone)
+        if language is None:
+            translation.deactivate_all()
+        elif translation.get_language() != language:
+            translation.activate(language)
+
+
+def require_committed() -> None:
+    """Raise TransactionManagementError if a connection has uncommitted changes."""
+    for connection in _open_connections():
+        if _has_changes(connection):
+            raise TransactionManagementError(
+                f"the task left a transaction open on the database {connection.alias!r}, so its "
+                "changes were rolled back; commit before returning, or use transaction.atomic()"
+            )
+
+
+def roll_back(*, close: bool) -> None:
+    """Roll back every open transaction. If `close` is true, also close the connections.
+
+    Django's cleanup after a request misses a transaction that was begun with SQL, and leaves a
+    connection unusable if an atomic block was entered but not exited.
+    """
+    for connection in _open_connections():
+        raw, reusable = connection.connection, False
+        with contextlib.suppress(db.Error):
+            connection._rollback()  # rollback() refuses to run inside an atomic block.
+            # In autocommit mode, psycopg2 ignores the rollback.
+            reusable = connection.vendor != "postgresql" or raw.info.transaction_status == _IDLE
+        if close or connection.in_atomic_block or not reusable:
+            connection.in_atomic_block = connection.closed_in_transaction = False
+            connection.needs_rollback = False
+            with contextlib.suppress(db.Error):
+                connection.close()
+
+
+def _open_connections() -> list[Any]:
+    return [
+        each for each in db.connections.all(initialized_only=True) if each.connection is not None
+    ]
+
+
+def _has_changes(connection: Any) -> bool:
+    # A transaction that has only read is harmless. Without autocommit, any query begins one.
+    raw = connection.connection
+    if connection.vendor == "sqlite":
+        with contextlib.suppress(connection.Database.ProgrammingError):  # The task closed it.
+            return bool(raw.in_transaction) and Sqlite(raw)._has_written()
+        return False
+    if connection.vendor != "postgresql":
+        return bool(connection.in_atomic_block)
+    if (status := raw.info.transaction_status) != _IN_TRANSACTION:
+        return bool(status == _IN_ERROR)
+    with raw.cursor() as cursor:
+        cursor.execute("SELECT txid_current_if_assigned()")
+        return cursor.fetchone()[0] is not None
