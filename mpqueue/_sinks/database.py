@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
 import re
 import sqlite3
 import sys
@@ -167,6 +168,30 @@ class Sqlite:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._inside = False
+        self._opened: tuple[str, os.stat_result] | None = None
+        with contextlib.suppress(OSError):  # An in-memory database has no file.
+            file = self._file()
+            self._opened = os.path.realpath(file), os.stat(file)
+
+    def _require_same_file(self) -> None:
+        """Raise an error if new connections would no longer open this connection's file.
+
+        SQLite checks this only before a write, and never in WAL mode.
+        """
+        if self._opened is None:
+            return
+        path, status = self._opened
+        try:
+            if os.path.samestat(os.stat(path), status):
+                return
+        except FileNotFoundError:
+            pass
+        except OSError:  # For example, the process has dropped its privileges.
+            return
+        raise sqlite3.OperationalError(
+            f"the database file {path} was replaced, moved or deleted while it was open; restart "
+            "the program or open a new connection"
+        )
 
     @property
     def _always_open(self) -> bool:
@@ -212,6 +237,7 @@ class Sqlite:
             except sqlite3.OperationalError as error:
                 raise _ended_inside() from error
             before_commit()
+            self._require_same_file()
             if self._always_open:
                 self._connection.commit()
             else:
@@ -228,6 +254,7 @@ class Sqlite:
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
+        self._require_same_file()
         if self._has_written() if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
@@ -235,6 +262,7 @@ class Sqlite:
 
     def require_transaction(self) -> None:
         """Implement `Database.require_transaction`."""
+        self._require_same_file()
         connection = self._connection
         begins = connection.isolation_level is not None
         if getattr(connection, "autocommit", None) is True:
