@@ -129,7 +129,12 @@ def pipe_size(descriptor: int) -> int:
 def grow_pipe(descriptor: int, size: int) -> None:
     """Raise the capacity of a pipe to at least `size` bytes."""
     if size > pipe_size(descriptor):
-        fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size)
+        resize_pipe(descriptor, size)
+
+
+def resize_pipe(descriptor: int, size: int) -> None:
+    """Set the capacity of a pipe to `size` bytes, rounded up to a power of two."""
+    fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size)
 
 
 def tee(source: int, target: int, size: int) -> int:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import shlex
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ import pytest
 import forked
 import mpqueue
 from mpqueue.cli.formats import framing
+from mpqueue.cli.support import stdin_pipe
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.reader import inspect
 
@@ -138,3 +141,48 @@ def test_put_does_not_discard_a_deduplication_key(spool: Path, tmp_path: Path) -
         with forked.Popen(argv, stdin=subprocess.PIPE) as put:
             forked.run([*MPQUEUE, "get", q.path, "--jsonl"], stdout=put.stdin)
         assert (put.returncode, len(q)) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("form", "data"), [("lines", b"one\ntwo\nsecond"), ("u32", b"\3\0\0\0one\3\0\0\0two")]
+)
+def test_an_incomplete_item_stays_in_the_pipe(
+    monkeypatch: pytest.MonkeyPatch, form: str, data: bytes
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    cut = data.index(b"wo")
+    reading, writing = os.pipe()
+    with open(reading, "rb", 0) as reader, open(writing, "wb", 0) as writer:
+        writer.write(data[:cut])
+        batches = framing.read_batches(reading, form)
+        assert [entry.body for entry in next(batches)] == [b"one"]
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(stdin_pipe._Pipe, "peek_beyond", interrupt)
+            next(batches)
+        writer.write(data[cut:])
+        writer.close()
+        bodies = [entry.body for batch in framing.read_batches(reading, form) for entry in batch]
+        assert bodies == [b"two", b"second"][: 1 + (form == "lines")]
+        assert reader.read() == b""
+
+
+@pytest.mark.parametrize("capacity", [4096, 65536])
+@pytest.mark.parametrize(("size", "step"), [(2_500_000, 2049), (600, 1)])
+def test_an_incomplete_item_does_not_block_the_writer(
+    tmp_path: Path, capacity: int, size: int, step: int
+) -> None:
+    def write() -> None:
+        # Each splice uses a buffer of its own, so the pipe fills up below its capacity in bytes.
+        with open(writing, "wb"), file.open("rb") as source:
+            while os.splice(source.fileno(), writing, step):
+                pass
+
+    (file := tmp_path / "input").write_bytes(b"x" * size + b"\nlast")
+    reading, writing = os.pipe()
+    fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, capacity)
+    with ThreadPoolExecutor() as threads, open(reading, "rb"):
+        threads.submit(write)
+        bodies = [entry.body for batch in framing.read_batches(reading, "lines") for entry in batch]
+    assert bodies == [b"x" * size, b"last"]

@@ -201,7 +201,7 @@ def _read_split(
     separator = SEPARATORS.get(form, b"\n")
     pending: list[bytes] = []
     size = 0
-    for chunk in stdin_pipe.chunks(descriptor, form):
+    for chunk in stdin_pipe.chunks(descriptor, form, lambda: size):  # noqa: B023
         first, *parts = chunk.split(separator)
         pending.append(first)
         size += len(first)
@@ -239,7 +239,7 @@ def read_whole(descriptor: int, max_size: int) -> bytes:
 def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[bytes]]:
     """Yield the complete length-prefixed frames from each read, without their prefixes."""
     pending = bytearray()
-    for chunk in stdin_pipe.chunks(descriptor, form):
+    for chunk in stdin_pipe.chunks(descriptor, form, pending.__len__):
         pending += chunk
         frames: list[bytes] = []
         offset = 0

@@ -14,11 +14,17 @@ import stat
 from collections.abc import Callable, Iterator
 
 from mpqueue._util import linux, progress
+from mpqueue._util.plural import count
 from mpqueue.cli.support import pipe_format
-from mpqueue.cli.support.exit_codes import UsageError
-from mpqueue.cli.support.output import attribute_errors_to
+from mpqueue.cli.support.exit_codes import Terminated, UsageError
+from mpqueue.cli.support.output import attribute_errors_to, report
 
 CHUNK = 1 << 20
+_RECHECK_S = 0.1  # Some kernels do not signal a write to a pipe that already holds data.
+_SHARED = (
+    "another process is reading from the same stdin, so items may have been split or put twice; "
+    "give each process its own pipe"
+)
 
 
 def is_stream(descriptor: int) -> bool:
@@ -40,11 +46,15 @@ def codec_options(descriptor: int) -> dict[str, str]:
     return {"codec": name} if (name := pipe_format.announced_codec(descriptor)) else {}
 
 
-def chunks(descriptor: int, form: str) -> Iterator[bytes]:
+def chunks(
+    descriptor: int, form: str, incomplete: Callable[[], int] = lambda: 0
+) -> Iterator[bytes]:
     """Yield the input, which the caller reads as the format `form`, as it arrives.
 
     A chunk is removed from a pipe or a socket only when the next one is requested, so the caller
-    must store every item that ends in the chunk before then.
+    must store every item that ends in the chunk before then. `incomplete` returns the number of
+    bytes that the caller has received after the end of its last item. These bytes stay in a pipe
+    if it has room for more, so that a later reader does not begin in the middle of an item.
 
     Raises:
         UsageError: Another process has read a chunk in the meantime, or `mpqueue get` writes a
@@ -54,55 +64,120 @@ def chunks(descriptor: int, form: str) -> Iterator[bytes]:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode):
             pipe_format.announce_reader(descriptor, form)
-            peek = _pipe_peeker(descriptor, stack)
+            stream: _Pipe | _Socket = _Pipe(descriptor, stack)
         elif stat.S_ISSOCK(mode):
-            peek = _socket_peeker(descriptor, stack)
+            stream = _Socket(descriptor, stack)
         else:
             while chunk := os.read(descriptor, CHUNK):
                 yield chunk
                 if stat.S_ISREG(mode) and (size := os.fstat(descriptor).st_size):
                     progress.report("Reading input", os.lseek(descriptor, 0, os.SEEK_CUR), size)
             return
-        jobs, partial = pipe_format.carries_jobs(descriptor), False
-        while chunk := peek(CHUNK):
+
+        def remove(data: bytes) -> None:
+            # Check that the pipe still starts with the data. Otherwise this would discard input
+            # that was never stored.
+            if data and (stream.peek(len(data)) != data or os.read(descriptor, len(data)) != data):
+                raise UsageError(_SHARED)
+
+        jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
+        kept = b""  # The bytes that were yielded and are still in the pipe.
+        while True:
+            try:
+                if not kept or (data := stream.peek_beyond(len(kept))) is None:
+                    remove(kept)
+                    kept = b""
+                    data = stream.peek(CHUNK)
+            except (KeyboardInterrupt, Terminated):
+                if (lost := incomplete() - len(kept)) > 0:
+                    report(
+                        f"discarded the first {count(lost, 'byte')} of an incomplete item; skip "
+                        "the rest of that item before reading from the same input again"
+                    )
+                raise
+            if not data.startswith(kept):
+                raise UsageError(_SHARED)
+            if len(data) == len(kept):
+                break
             jobs = jobs or pipe_format.carries_jobs(descriptor)
             pipe_format.check(descriptor, form)
-            yield chunk
-            partial = not chunk.endswith(pipe_format.ENDINGS.get(form, b""))
-            # Check that the pipe still starts with the chunk. Otherwise this would discard input
-            # that was never stored.
-            if peek(len(chunk)) != chunk or os.read(descriptor, len(chunk)) != chunk:
-                raise UsageError(
-                    "another process is reading from the same stdin, so items may have been split "
-                    "or put twice; give each process its own pipe"
-                )
-        if jobs and partial:
+            yield data[len(kept) :]
+            end = max(0, len(data) - incomplete())
+            remove(data[:end])
+            kept = data[end:]
+        if ending and incomplete() and not jobs:
+            yield ending  # Let the caller store the last item before it is removed.
+        remove(kept)
+        if ending and incomplete():
             raise UsageError(
                 "the input ends inside an item, because `mpqueue exec` or `mpqueue work` stopped "
                 "while writing it; the incomplete item was not put. Run the pipeline again"
             )
 
 
-def _socket_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:
-    import socket
+class _Socket:
+    """Copies data out of a socket without consuming it."""
 
-    connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
-    return lambda size: connection.recv(size, socket.MSG_PEEK)
+    def __init__(self, descriptor: int, stack: contextlib.ExitStack) -> None:
+        import socket
+
+        self._connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
+        self._flags = socket.MSG_PEEK
+
+    def peek(self, size: int) -> bytes:
+        return self._connection.recv(size, self._flags)
+
+    def peek_beyond(self, size: int) -> bytes | None:
+        """Return None, because a reader cannot tell whether unread data blocks the sender."""
+        return None
 
 
-def _pipe_peeker(descriptor: int, stack: contextlib.ExitStack) -> Callable[[int], bytes]:
-    """Return a function that copies data out of a pipe with tee(2), which does not consume it."""
-    reading, writing = os.pipe()
-    stack.callback(os.close, reading)
-    stack.callback(os.close, writing)
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
+class _Pipe:
+    """Copies data out of a pipe with tee(2), which does not consume it."""
 
-    def peek(size: int) -> bytes:
+    def __init__(self, descriptor: int, stack: contextlib.ExitStack) -> None:
+        self._descriptor = descriptor
+        self._reading, self._writing = os.pipe()
+        stack.callback(os.close, self._reading)
+        stack.callback(os.close, self._writing)
+        self._readable, self._room = select.poll(), select.poll()
+        self._readable.register(descriptor, select.POLLIN)
+        self._room.register(self._writing, select.POLLOUT)
+        # A pipe with unread data is always readable, so only an edge can signal another write.
+        self._writes = stack.enter_context(select.epoll())
+        self._writes.register(descriptor, select.EPOLLIN | select.EPOLLET)
+
+    def peek(self, size: int) -> bytes:
+        return os.read(self._reading, self._copy(size))
+
+    def _copy(self, size: int) -> int:
         while True:
             try:
-                return os.read(reading, linux.tee(descriptor, writing, size))
+                return linux.tee(self._descriptor, self._writing, size)
             except (BlockingIOError, InterruptedError):
-                poll.poll()
+                self._readable.poll()
 
-    return peek
+    def peek_beyond(self, size: int) -> bytes | None:
+        """Wait until the pipe no longer holds exactly `size` bytes or has no writer, and copy it.
+
+        Return None if nothing more can arrive until these bytes are removed.
+        """
+        with contextlib.suppress(OSError):  # The system limits the size of pipes.
+            while size < CHUNK:
+                ended = any(events & select.POLLHUP for _, events in self._readable.poll(0))
+                # The capacity of a pipe is a number of buffers, which may be partly filled. tee(2)
+                # copies each buffer, so a copy with the same capacity is full if the pipe is.
+                capacity = linux.pipe_size(self._descriptor)
+                linux.resize_pipe(self._writing, capacity)
+                copied = self._copy(CHUNK)
+                full = not self._room.poll(0)
+                data = os.read(self._reading, copied)
+                if copied != size or (ended and not full):
+                    return data
+                if not full:
+                    self._writes.poll(_RECHECK_S)
+                elif capacity < CHUNK:
+                    linux.grow_pipe(self._descriptor, CHUNK)
+                else:
+                    break
+        return None
