@@ -174,6 +174,13 @@ class Deliveries:
 
     def _ack(self, items: Items) -> None:
         with self._handling_errors():
+            try:
+                # Sync the output first, or a power cut could lose the output of acked items.
+                if self._options.durability != "none":
+                    self._output.sync()
+            except OSError:
+                self.release(items)
+                raise
             self.consumer.ack_many(items)
             self._summary.done += len(items)
 

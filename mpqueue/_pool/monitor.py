@@ -51,6 +51,9 @@ class OutputRelay:
         """
         return ()
 
+    def sync(self) -> None:
+        """Make the output that jobs wrote directly to stdout durable, or raise OSError."""
+
     def abandon(self) -> Sequence[Item[Any]]:
         """Remove and return all items that are awaiting output."""
         return ()

@@ -145,3 +145,27 @@ def test_get_leaves_no_partial_item_in_a_full_file(
         written.seek(1 << 30)
         assert written.read() == b"one\ntwo\n"
     file.unlink()
+
+
+@pytest.mark.parametrize(("error", "code", "left"), [("EIO", 74, 2), ("EINVAL", 0, 0)])
+@pytest.mark.parametrize("command", ["exec {} -- cat", "work {} builtins:print"])
+def test_the_output_file_of_jobs_is_synced_before_the_ack(
+    spool: Path, run_python: RunPython, command: str, error: str, code: int, left: int
+) -> None:
+    arguments = command.format(f"{spool} -j2 --until-empty").split()
+    with mpqueue.Queue(spool, max_attempts=1) as queue:
+        queue.put_many([b"one", b"two"])
+        run_python(
+            f"""
+            import errno, os
+            from mpqueue.cli import main
+            def fail(fd):
+                assert fd == 1 and os.fstat(fd).st_size > 0
+                os.fsync = lambda fd: None  # The kernel reports an error only once.
+                raise OSError(errno.{error}, os.strerror(errno.{error}))
+            os.fsync = fail
+            os.dup2(os.open({str(spool.parent / "out")!r}, os.O_WRONLY | os.O_CREAT), 1)
+            assert main({arguments}) == {code}
+            """
+        )
+        assert (len(queue), len(queue.dead)) == (left, 0)
