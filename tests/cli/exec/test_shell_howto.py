@@ -59,9 +59,10 @@ def _shell(home: Path, script: str) -> str:
 
 @pytest.mark.exhaustive
 def test_shell_examples_work(home: Path) -> None:
-    pipe, worker, filtered, piped, orders, batches = _blocks("sh")
+    pipe, worker, loop, filtered, piped, orders, batches = _blocks("sh")
     assert _shell(home, pipe).split() == ["one", "two", "three"]
     assert _shell(home, worker).splitlines() == ["1.jpg.gz", "2 of 3.jpg.gz"]
+    assert _shell(home, loop).splitlines() == ["got 1", "got 2", "got 3"]
     assert _shell(home, filtered).split() == ["APPLE", "PEAR"]
     assert _shell(home, piped).split() == ["CHERRY", "PLUM"]
     status, twelve, fifteen, *dead = _shell(home, orders).splitlines()

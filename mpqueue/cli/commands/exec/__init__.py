@@ -31,9 +31,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "command",
         metavar="CMD",
         nargs="*",
-        help="command to run with the item on stdin. Exit status 0 acks the item, 75 retries it "
-        "without counting an attempt, 65 or 100 dead-letters it, and 126 or 127 stops exec. Any "
-        "other status is a failed attempt",
+        help="command to run with the item on stdin; a `while read` loop needs --lines to add a "
+        "newline. Exit status 0 acks the item, 75 retries it without counting an attempt, 65 or "
+        "100 dead-letters it, and 126 or 127 stops exec. Any other status is a failed attempt",
     )
     arguments.add_count(
         parser,
