@@ -70,7 +70,7 @@ class FastMethod:
 class Queue(Generic[_T]):
     _encode: Callable[[_T], Buffer] | None
     _cipher: Any
-    _decode: Callable[[Item[_T]], _T] | None
+    _decode: Any  # None or a codecs.registry.Decoder.
     def __init__(
         self,
         path: bytes,

@@ -293,7 +293,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             raise
         self._bound_codec = bound
         self._encode = bound.encode
-        self._decode = registry.decoder(bound, self.path)
+        self._decode = registry.Decoder(bound.decode, bound.name, self.path)
 
     # ---- consuming
 

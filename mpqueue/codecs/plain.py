@@ -101,6 +101,8 @@ class UnsafePickle(Base):
         import pickle  # Imported on demand, so that other codecs load faster.
 
         self._dumps, self._loads = pickle.dumps, pickle.loads
+        if type(self) is UnsafePickle:  # Save one Python call per item.
+            vars(self)["decode"] = pickle.loads
 
     def encode(self, value: Any, /) -> bytes:
         """Return `value` in pickle protocol 5, which every supported Python version can read.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple, NoReturn
 
 from mpqueue._native import Item, Queue
 from mpqueue._util import log
@@ -171,19 +171,25 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
     return codec.bind(queue._files_uuid)
 
 
-def decoder(codec: Codec[Any], path: str) -> Callable[[Item[Any]], Any]:
-    """Return a function that decodes an item. It wraps any error but MemoryError in CodecError."""
-    decode, name = codec.decode, codec.name
+class Decoder(NamedTuple):
+    """Decodes the items of one queue. The C code calls `decode` and `fail` directly."""
 
-    def value(item: Item[Any]) -> Any:
+    decode: Callable[[bytes], Any]
+    codec: str
+    path: str
+
+    def __call__(self, item: Item[Any]) -> Any:
+        """Return the value of `item`, or raise as `fail` does."""
         try:
-            return decode(item.body)
-        except MemoryError:  # Running out of memory does not mean that the item is invalid.
-            raise
+            return self.decode(item.body)
         except Exception as error:
-            raise _failure(item, name, path, error) from error
+            self.fail(item, error)
 
-    return value
+    def fail(self, item: Item[Any], error: Exception) -> NoReturn:
+        """Raise CodecError for an exception from `decode`."""
+        if isinstance(error, MemoryError):  # This does not mean that the item is invalid.
+            raise error
+        raise _failure(item, self.codec, self.path, error) from error
 
 
 def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:

@@ -154,7 +154,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             )
         if found is not None:
             bound = registry.bind(found, self)  # type: ignore[arg-type]
-            self._encode, self._decode = bound.encode, registry.decoder(bound, self.path)
+            self._encode = bound.encode
+            self._decode = registry.Decoder(bound.decode, bound.name, self.path)
         # Record the codec. Do not assume "bytes" for a store that has items but no recorded codec,
         # because an older version may have written those items with any codec.
         if not stored and (found is not None or self.store.seek(ITEMS) is None):

@@ -344,17 +344,46 @@ PyObject *queue_set_tasks(PyObject *object, PyObject *tasks)
 
 /* These methods need a custom descriptor, because task_done() must know whether an exception was
  * propagating when `q.task_done` was looked up. The call itself may run in another thread, as in
- * `finally: await asyncio.to_thread(q.task_done)`. See unwinding.forwarding(). */
+ * `finally: await asyncio.to_thread(q.task_done)`. See unwinding.forwarding().
+ *
+ * A direct call such as `q.task_done()` needs no bound method. Because of the flag
+ * Py_TPFLAGS_METHOD_DESCRIPTOR, Python skips method_bind() for it and calls method_vectorcall(). */
 struct method_object {
     PyObject_HEAD struct state *state;
     enum fast_method method;
+    PyObject *(*vectorcall)(PyObject *, PyObject *const *, size_t, PyObject *);
 };
+
+/* Python 3.11 implements the vectorcall protocol (PEP 590), but the limited API declares it only
+ * from 3.12 on. */
+#ifndef Py_TPFLAGS_HAVE_VECTORCALL
+#define Py_TPFLAGS_HAVE_VECTORCALL (1UL << 11)
+#endif
+#ifndef PY_VECTORCALL_ARGUMENTS_OFFSET
+#define PY_VECTORCALL_ARGUMENTS_OFFSET ((size_t)1 << (8 * sizeof(size_t) - 1))
+#endif
 
 static PyMethodDef fast_methods[] = {
     [FAST_GET] = {"get", FAST(fast_get), NULL},
     [FAST_TASK_DONE] = {"task_done", FAST(fast_task_done), NULL},
     {NULL, NULL, 0, NULL},
 };
+
+static PyObject *method_vectorcall(PyObject *object, PyObject *const *args, size_t count,
+                                   PyObject *kwnames)
+{
+    typedef PyObject *function(PyObject *, PyObject *const *, Py_ssize_t, PyObject *);
+    const struct method_object *self = (struct method_object *)object;
+    const struct fast_state *fast = &self->state->fast[self->method];
+    const Py_ssize_t nargs = (Py_ssize_t)(count & ~PY_VECTORCALL_ARGUMENTS_OFFSET);
+    if (!fast->general) /* The interpreter is exiting. */
+        return PyErr_Format(PyExc_RuntimeError, "the module mpqueue._native was unloaded");
+    if (nargs == 0 || !PyObject_TypeCheck(args[0], self->state->queue_type))
+        return PyErr_Format(PyExc_TypeError, "%s() must be called on an mpqueue.Queue",
+                            fast->definition.ml_name);
+    function *call = (function *)(void (*)(void))fast->definition.ml_meth;
+    return call(args[0], args + 1, nargs - 1, kwnames);
+}
 
 static PyObject *method_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs))
 {
@@ -384,6 +413,7 @@ static PyObject *method_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNU
     if (self) {
         self->state = state;
         self->method = method;
+        self->vectorcall = method_vectorcall;
     }
     return (PyObject *)self;
 }
@@ -411,6 +441,12 @@ static PyObject *method_call(PyObject *object, PyObject *args, PyObject *kwargs)
     return result;
 }
 
+static PyMemberDef method_members[] = {
+    {"__vectorcalloffset__", T_PYSSIZET, offsetof(struct method_object, vectorcall), READONLY,
+     NULL},
+    {NULL, 0, 0, 0, NULL},
+};
+
 static PyType_Slot method_slots[] = {
     {Py_tp_doc, "FastMethod(name, general, doc, /)\n--\n\n"
                 "A method of Queue that tries the fast path before calling the method `general`."},
@@ -418,12 +454,14 @@ static PyType_Slot method_slots[] = {
     {Py_tp_dealloc, object_free},
     {Py_tp_call, method_call},
     {Py_tp_descr_get, method_bind},
+    {Py_tp_members, method_members},
     {0, NULL},
 };
 
 PyType_Spec fast_method_spec = {
     .name = "mpqueue._native.FastMethod",
     .basicsize = sizeof(struct method_object),
-    .flags = Py_TPFLAGS_DEFAULT,
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_IMMUTABLETYPE | Py_TPFLAGS_METHOD_DESCRIPTOR |
+             Py_TPFLAGS_HAVE_VECTORCALL,
     .slots = method_slots,
 };

@@ -522,6 +522,20 @@ static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 
 /* ---- typed items ----------------------------------------------------------------------------- */
 
+/* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
+static void decode_fail(PyObject *decoder, PyObject *item)
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    PyErr_NormalizeException(&kind, &error, &traceback);
+    if (traceback)
+        (void)PyException_SetTraceback(error, traceback);
+    Py_XDECREF(PyObject_CallMethod(decoder, "fail", "OO", item, error));
+    Py_XDECREF(kind);
+    Py_XDECREF(error);
+    Py_XDECREF(traceback);
+}
+
 int typed_decode(struct typed_object *typed)
 {
     if (typed->value)
@@ -529,9 +543,12 @@ int typed_decode(struct typed_object *typed)
     if (!typed->decode) /* the decoder was unset or cleared by the garbage collector */
         return FAIL(PyExc_AttributeError, "this item has no decoder");
     item_start(&typed->item, false);
-    PyObject *decode = Py_NewRef(typed->decode);
-    PyObject *value = UNLOCKED(PyObject_CallFunctionObjArgs(decode, (PyObject *)typed, NULL));
-    Py_DECREF(decode);
+    PyObject *decoder = Py_NewRef(typed->decode), *decode = PyTuple_GetItem(decoder, 0);
+    PyObject *value =
+        decode ? UNLOCKED(PyObject_CallFunctionObjArgs(decode, typed->item.body, NULL)) : NULL;
+    if (!value && PyErr_ExceptionMatches(PyExc_Exception))
+        decode_fail(decoder, (PyObject *)typed);
+    Py_DECREF(decoder);
     if (!value)
         return -1;
     if (typed->value) /* another thread decoded the item first, so use its value */

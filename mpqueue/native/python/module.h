@@ -191,7 +191,7 @@ struct item_object {
 
 struct typed_object {
     struct item_object item;
-    PyObject *decode; /* a callable that takes this item and returns its value */
+    PyObject *decode; /* the queue's mpqueue.codecs.registry.Decoder */
     PyObject *value; /* NULL until the body is decoded */
 };
 

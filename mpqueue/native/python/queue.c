@@ -532,7 +532,7 @@ static PyGetSetDef queue_attributes[] = {
      "None, or a callable that converts a value to a body.",
      (void *)offsetof(struct queue_object, encode)},
     {"_decode", queue_get_hook, queue_set_hook,
-     "None, or a callable that takes an item and returns its decoded value.",
+     "None, or the mpqueue.codecs.registry.Decoder that converts a body to a value.",
      (void *)offsetof(struct queue_object, decode)},
     {NULL, NULL, NULL, NULL, NULL},
 };

@@ -15,12 +15,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue import codecs
 from instruments import size
 from mpqueue._core.stdlib_compat import StdlibMixin
 from mpqueue._core.tasks import Tasks
@@ -224,17 +226,16 @@ def test_one_item_at_a_time_stays_on_the_fast_path(
 def test_an_item_delivered_during_decoding_is_tracked(
     open_queue: OpenQueue, same_thread: bool
 ) -> None:
-    def decode(item: Any) -> bytes:
-        if item.body == b'"outer"' and same_thread:
+    def decode(body: bytes) -> bytes:
+        if body == b'"outer"' and same_thread:
             program.get()
-        elif item.body == b'"outer"':
+        elif body == b'"outer"':
             thread = threading.Thread(target=program.get)
             thread.start()
             thread.join()
-        return item.body
+        return body
 
-    q = open_queue(codec="json")
-    q._decode = decode
+    q = open_queue(codec=SimpleNamespace(name="hooked", encode=codecs.Json().encode, decode=decode))
     q.put_many(["first", "outer", "inner"])
     program = Program(q)
     program.cycle()
