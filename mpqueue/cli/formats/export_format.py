@@ -16,6 +16,7 @@ import struct
 import time
 from collections.abc import Iterator, Mapping
 from json.decoder import scanstring  # type: ignore[attr-defined]
+from math import floor
 from typing import Any
 
 from mpqueue._model import extension, layout
@@ -40,6 +41,8 @@ _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
+_DIGITS = {str(digit): digit for digit in range(10)}  # A lookup is faster than int().
+_pack_origin = struct.Struct("<24sQ").pack
 _new = tuple.__new__  # This is several times faster than calling a named tuple's class.
 
 
@@ -106,8 +109,8 @@ def _from_line(line: bytes) -> framing.Entry | None:
             name, prefix, seq, at, attempts, no_headers = start.groups()
             headers, end = (None, start.end()) if no_headers else _headers_at(text, start.end())
             body, end = scanstring(text, end)
-            origin = _packed_prefix(prefix) + int(seq).to_bytes(8, "little")
-            metadata = _new(framing.Metadata, (origin, _ns(float(at)), 0, int(attempts), b""))
+            origin = _pack_origin(_packed_prefix(prefix), int(seq))
+            metadata = _new(framing.Metadata, (origin, _ns(float(at)), 0, _DIGITS[attempts], b""))
             codec, id = _codec_in(text[end:]), name.encode()
             fields = body.encode(), headers, None, None, metadata, codec, b"", None, id
             return _new(framing.Entry, fields)
@@ -238,5 +241,5 @@ def _time(seconds: Any, what: str) -> int:
 
 def _ns(seconds: float) -> int:
     """Convert seconds to nanoseconds. Converting the fraction separately avoids rounding errors."""
-    whole = int(seconds)
-    return whole * 1_000_000_000 + round((seconds - whole) * 1e9)
+    whole = floor(seconds)
+    return whole * 1_000_000_000 + floor((seconds - whole) * 1e9 + 0.5)

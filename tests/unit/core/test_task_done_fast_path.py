@@ -22,8 +22,8 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
-from mpqueue import codecs
 from instruments import size
+from mpqueue import codecs
 from mpqueue._core.stdlib_compat import StdlibMixin
 from mpqueue._core.tasks import Tasks
 
