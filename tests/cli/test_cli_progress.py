@@ -1,4 +1,4 @@
-"""Long subcommands show their progress on a terminal, and nowhere else."""
+"""Subcommands show progress bars and formatted tables on a terminal, and nowhere else."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from conftest import RunPython
 from mpqueue import cli
 from mpqueue.cli.support import progress_bar
 
-ERASE = "\r\x1b[K"
+ERASE = "\r\x1b[0K"
 
 
 def terminal_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, *on: str) -> str:
@@ -64,3 +65,28 @@ def test_there_is_no_bar_in_a_short_run_or_among_the_data(
 ) -> None:
     monkeypatch.setattr(progress_bar, "DELAY_S", delay)
     assert "\x1b" not in terminal_output(tmp_path, monkeypatch, "export q", *on)
+
+
+def test_a_table_wraps_and_shows_item_content_literally(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NO_COLOR", "1")
+    with mpqueue.Queue(tmp_path / "q", segment_size=1 << 16) as queue, queue.consumer() as consumer:
+        queue.put(b"[/red] :smile: \x1b[2J " + b"x" * 100)
+        consumer.reserve().dead_letter()
+    text = terminal_output(tmp_path, monkeypatch, "dead show q", "stdout")
+    assert r"[/red] :smile: \x1b[2J" in text and "\x1b" not in text
+    assert max(map(len, text.splitlines())) <= 80
+
+
+def test_redirected_output_does_not_load_rich(run_python: RunPython, tmp_path: Path) -> None:
+    run_python(
+        """
+        import os, sys
+        from mpqueue import cli
+        for name in ("put", "get", "stats", "verify", "repair"):
+            cli.main([name, sys.argv[1], *(["--file", os.devnull] if name == "put" else [])])
+        assert "rich" not in sys.modules
+        """,
+        str(tmp_path / "q"),
+    )

@@ -16,7 +16,15 @@ from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import has_queue
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, queues
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    progress_bar,
+    queues,
+    render,
+)
 from mpqueue.exceptions import CodecError, Full
 from mpqueue.reader import inspect
 
@@ -152,7 +160,7 @@ def _print_all(letter: DeadLetter) -> None:
         rows[name] = "-" if value is None else value
         if name.endswith("_at") and value is not None:
             rows[name] = output.utc_time(value)
-    output.print_table([(name, output.printable(str(value))) for name, value in rows.items()])
+    render.print_table([(name, output.printable(str(value))) for name, value in rows.items()])
     print()
 
 

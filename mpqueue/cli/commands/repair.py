@@ -6,7 +6,7 @@ import argparse
 
 import mpqueue
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, render
 
 EXAMPLES = """\
 mpqueue repair spool --dry-run
@@ -33,7 +33,7 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         output.print_json(report)
         return code
-    output.print_table([(name.replace("_", " "), value) for name, value in report.items()])
+    render.print_table([(name.replace("_", " "), value) for name, value in report.items()])
     if lost:
         items = count(lost, "corrupt item", "would be" if args.dry_run else "were")
         print(f"{output.printable(args.path)}: {items} removed; repair saves the data in corrupt/")

@@ -12,7 +12,7 @@ import mpqueue
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
 from mpqueue.cli.monitor import sampling
-from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.cli.support import arguments, exit_codes, output, queues, render
 from mpqueue.reader import inspect
 from mpqueue.reader.stats import read_floor, read_members, read_stats
 
@@ -68,12 +68,12 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         output.print_json(document)
     elif stats is None:
-        output.print_table([*_details(document)])
+        render.print_table([*_details(document)])
     else:
-        output.print_table([*_summary(stats, sampling.count_dead_letters(args.path))])
+        render.print_table([*_summary(stats, sampling.count_dead_letters(args.path))])
         if args.all:
             print()
-            output.print_table([*_details(document)])
+            render.print_table([*_details(document)])
     return exit_codes.OK
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from mpqueue._util.plural import count
-from mpqueue.cli.support import arguments, exit_codes, output, progress_bar
+from mpqueue.cli.support import arguments, exit_codes, output, progress_bar, render
 from mpqueue.reader import verify
 
 EXAMPLES = """\
@@ -13,7 +13,7 @@ mpqueue verify spool
 mpqueue verify spool --deep --json
 """
 
-_COLORS = {"error": "31", "warning": "33", "note": "36"}
+_COLORS = {"error": "red", "warning": "yellow", "note": "cyan"}
 _MAX_FINDINGS = 50
 
 
@@ -38,12 +38,12 @@ def run(args: argparse.Namespace) -> int:
         location = finding.file
         if finding.offset >= 0:
             location += f" at offset {finding.offset}"
-        severity = output.color(finding.severity, _COLORS[finding.severity])
+        severity = render.colored(finding.severity, _COLORS[finding.severity])
         print(f"{severity}: {location}: {output.printable(finding.message)}")
     if len(report.findings) > _MAX_FINDINGS:
         print(f"... and {len(report.findings) - _MAX_FINDINGS} more; --json shows all")
     counts = report.counts
-    output.print_table(
+    render.print_table(
         [
             ("depth", f"{count(counts.depth, 'item')}, {output.human_bytes(counts.backlog_bytes)}"),
             ("intact", counts.ready),

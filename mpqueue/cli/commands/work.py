@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import os
 import sys
 import time
@@ -13,7 +14,7 @@ from typing import Any
 import mpqueue
 from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, supervision
+from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
 from mpqueue.codecs import Aes, registry
 
 EXAMPLES = """
@@ -26,8 +27,6 @@ mpqueue work jobs myapp.jobs:handle --until-empty
 # Stand by, and take over as soon as the current pool exits.
 mpqueue work jobs myapp.jobs:handle --wait 1h
 """
-
-_REFRESH_S = 0.2
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -106,7 +105,7 @@ def run_pool(
     args: argparse.Namespace,
 ) -> int:
     """Run a pool on an open queue, report on stderr, and return the exit code."""
-    with contextlib.closing(_Monitor(queue, args.until_empty)) as monitor:
+    with progress_bar.erased():
         pool = WorkerPool(
             queue,
             handler,
@@ -120,7 +119,7 @@ def run_pool(
             max_tasks_per_worker=args.max_tasks_per_worker,
             start_method=args.start_method,
         )
-        scheduler = pool._run(monitor, args.until_empty)
+        scheduler = pool._run(_Monitor(queue, args.until_empty), args.until_empty)
     if scheduler.has_role:
         output.report(str(scheduler.summary))
     if scheduler.error is not None:
@@ -159,58 +158,20 @@ class _Monitor(supervision.ServiceMonitor):
     def __init__(self, queue: mpqueue.Queue[Any], until_empty: bool) -> None:
         super().__init__()
         self._queue = queue
-        self._wants_progress = until_empty and output.supports_ansi(sys.stderr)
-        self._progress: Any = None
-        self._refresh_at = 0.0
-
-    def started(self) -> None:
-        super().started()
-        if self._wants_progress:
-            from rich import console, progress
-
-            self._progress = progress.Progress(
-                progress.BarColumn(bar_width=20),
-                progress.TaskProgressColumn(),
-                progress.TextColumn("{task.description}"),
-                console=console.Console(stderr=True),
-                # Forked workers must not inherit a refresh thread or redirected streams.
-                auto_refresh=False,
-                redirect_stdout=False,
-                redirect_stderr=False,
-                transient=True,
-            )
-            self._task = self._progress.add_task("")
-            self._progress.start()
-            # rich hides the terminal's cursor, which would stay hidden after a SIGKILL.
-            self._progress.console.show_cursor()
+        shows_progress = until_empty and output.supports_ansi(sys.stderr)
+        self._refresh_at = 0.0 if shows_progress else math.inf
 
     def report(self, text: str, details: str = "") -> None:
-        if self._progress is None:
-            output.report(text)
-            _print_details(details)
-        else:
-            lines = map(output.printable, [f"mpqueue: {text}", *details.splitlines()])
-            self._progress.console.out("\n".join(lines), highlight=False)
+        output.report(text)
+        _print_details(details)
 
     def update(self, summary: Summary) -> float:
         due = super().update(summary)
-        if self._progress is None:
-            return due
         if (now := time.monotonic()) >= self._refresh_at:
-            self._refresh_at = now + _REFRESH_S
+            self._refresh_at = now + progress_bar.REFRESH_S
             stats = self._queue.stats()
             finished = summary.done + summary.dead_lettered
             delayed = f" ({stats.delayed_items} delayed)" if stats.delayed_items else ""
-            self._progress.update(
-                self._task,
-                completed=finished,
-                total=finished + stats.depth,
-                description=f"{stats.depth} left{delayed}; {summary}",
-                refresh=True,
-            )
+            text = f"{stats.depth} left{delayed}; {summary}"
+            progress_bar.draw(finished, finished + stats.depth, text)
         return min(due, self._refresh_at)
-
-    def close(self) -> None:
-        """Remove the progress bar."""
-        if self._progress is not None:
-            self._progress.stop()

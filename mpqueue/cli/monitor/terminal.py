@@ -14,13 +14,15 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from rich.console import Group, RenderableType
+from rich.control import Control
+from rich.segment import ControlType
 from rich.table import Column, Table
 from rich.text import Text
 
 from mpqueue._model import sizing
 from mpqueue._util.display import human_time
-from mpqueue.cli.monitor import render, sampling
-from mpqueue.cli.support import output
+from mpqueue.cli.monitor import sampling
+from mpqueue.cli.support import output, render
 from mpqueue.cli.support.signals import SignalPipe
 
 CELLS = {
@@ -73,7 +75,7 @@ def _queue(change: sampling.Change, columns: int) -> Iterator[RenderableType]:
                 lines.append(field)
             else:
                 lines[-1] += f"  {field}"
-        grid.add_row(name.rjust(_INDENT - 2), "\n".join(lines))
+        grid.add_row(name, "\n".join(lines))
 
     add_row(
         "items",
@@ -221,8 +223,9 @@ class _Screen:
             lines[rows - 1 :] = [f"... {len(lines) - rows + 1} more lines"[:columns]]
         # Erase each line before writing it. Erasing after a full-width line would remove its
         # last character.
-        lines = [f"\x1b[K{line}" for line in lines[:-1]] + [f"\x1b[J{lines[-1]}"]
-        print("\x1b[H" + "\n".join(lines), end="\x1b[H", flush=True)
+        erase = Control((ControlType.ERASE_IN_LINE, 0))
+        text = "\n".join(f"{erase}{line}" for line in lines + [""] * (rows - len(lines)))
+        _write(Control.home(), text, Control.home())
 
     def wait(self, signals: SignalPipe, seconds: float) -> bool:
         """Wait for a key press, a signal or the timeout. Return True if the user pressed q.
@@ -246,11 +249,15 @@ class _Screen:
         if self._keyboard is not None:
             self._mode = termios.tcgetattr(self._keyboard)
             tty.setcbreak(self._keyboard)
-        print("\x1b[?1049h\x1b[?25l", end="", flush=True)
+        _write(Control.show_cursor(False), Control.alt_screen(True))
 
     def _restore(self) -> None:
         with contextlib.suppress(OSError, ValueError):
-            print("\x1b[?25h\x1b[?1049l", end="", flush=True)
+            _write(Control.show_cursor(True), Control.alt_screen(False))
         if self._keyboard is not None:
             with contextlib.suppress(termios.error):
                 termios.tcsetattr(self._keyboard, termios.TCSADRAIN, self._mode)
+
+
+def _write(*parts: Control | str) -> None:
+    print(*parts, sep="", end="", flush=True)

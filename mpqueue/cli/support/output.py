@@ -39,9 +39,13 @@ def show_status(line: str) -> None:
     """Replace the temporary last line of the terminal on stderr. An empty `line` erases it."""
     global _status_shown
     if line or _status_shown:
+        from rich.control import Control
+        from rich.segment import ControlType
+
         _status_shown = bool(line)
+        erase_rest = Control((ControlType.ERASE_IN_LINE, 0))
         with contextlib.suppress(OSError):
-            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
+            print(f"\r{line}{erase_rest}", end="", file=sys.stderr, flush=True)
 
 
 def describe_error(error: BaseException) -> str:
@@ -162,23 +166,6 @@ def print_json(value: Any) -> None:
 def supports_ansi(stream: TextIO) -> bool:
     """Return whether the stream is a terminal that supports ANSI escape sequences."""
     return stream.isatty() and os.environ.get("TERM", "dumb") not in ("dumb", "")
-
-
-def uses_color() -> bool:
-    """Return whether stdout supports color and NO_COLOR is not set."""
-    return supports_ansi(sys.stdout) and not os.environ.get("NO_COLOR")
-
-
-def color(text: str, code: str) -> str:
-    """Apply an ANSI color to `text` if color is enabled."""
-    return f"\x1b[{code}m{text}\x1b[0m" if uses_color() else text
-
-
-def print_table(rows: list[tuple[str, Any]]) -> None:
-    """Print names and values in two aligned columns."""
-    width = max((len(name) for name, _ in rows), default=0)
-    for name, value in rows:
-        print(f"{name:<{width}}  {value}")
 
 
 def human_bytes(value: float) -> str:

@@ -18,10 +18,10 @@ from mpqueue._util.plural import count
 from mpqueue.cli.support import output, stdin_pipe
 
 if TYPE_CHECKING:
-    from rich.progress import Progress
+    from rich.progress import Progress, ProgressColumn
 
 DELAY_S = 1.0
-_REFRESH_S = 0.2
+REFRESH_S = 0.2
 
 
 @contextlib.contextmanager
@@ -37,6 +37,11 @@ def shown(enabled: bool = True) -> Iterator[None]:
     finally:
         progress.listener.reset(token)
         output.show_status("")
+
+
+def erased() -> contextlib.AbstractContextManager[None]:
+    """Erase the bar that `draw` has drawn when the `with` block ends."""
+    return shown(enabled=False)
 
 
 def stdout_is_hidden() -> bool:
@@ -60,7 +65,7 @@ def busy(activity: str) -> Iterator[None]:
 
     def tick() -> None:
         with shown():
-            while not finished.wait(_REFRESH_S):
+            while not finished.wait(REFRESH_S):
                 progress.report(activity, 0)
 
     thread = threading.Thread(target=tick, daemon=True)
@@ -70,6 +75,16 @@ def busy(activity: str) -> Iterator[None]:
     finally:
         finished.set()
         thread.join()
+
+
+def draw(done: int, total: int, text: str) -> None:
+    """Draw a bar followed by `text` at once. Call this inside `erased`."""
+    from rich import progress as columns
+
+    details = columns.TextColumn("{task.description}", markup=False)
+    bar = _new_progress(columns.BarColumn(20), columns.TaskProgressColumn(), details)
+    bar.add_task(text, completed=done, total=total)
+    _show(bar)
 
 
 class _Bar:
@@ -84,22 +99,32 @@ class _Bar:
     def update(self, activity: str, done: float, total: float | None) -> None:
         if time.monotonic() < self._next_draw:
             return
-        with contextlib.suppress(OSError):  # The terminal may have been closed.
-            if _in_foreground():
-                output.show_status(self._render(activity, done, total))
-        self._next_draw = time.monotonic() + _REFRESH_S
+        # Imported here because rich is slow to import, and most runs are too short to need it.
+        from rich import progress as columns
 
-    def _render(self, activity: str, done: float, total: float | None) -> str:
         if self._progress is None or activity != self._activity:
-            self._progress, self._activity = _new_progress(activity, total), activity
+            details: list[str | ProgressColumn] = ["{task.fields[text]}"]
+            if total is not None:
+                details = [columns.TaskProgressColumn(), columns.TimeRemainingColumn(), "left"]
+            self._progress = _new_progress(activity, columns.BarColumn(), *details)
+            self._progress.add_task(activity, total=total, text="")
+            self._activity = activity
         bar, elapsed = self._progress, time.monotonic() - self._started
         text = f"{count(int(done), 'item')}, {elapsed:.0f} s" if done else f"{elapsed:.0f} s"
         bar.update(bar.task_ids[0], completed=done, total=total, text=text)
+        _show(bar)
+        self._next_draw = time.monotonic() + REFRESH_S
+
+
+def _show(bar: Progress) -> None:
+    if not _in_foreground():
+        return
+    with contextlib.suppress(OSError):  # The terminal may have been closed.
         # Leave room for the "^C" that the terminal echoes, because a wrapped line is not erased.
         bar.console.width = max(1, (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3)
         with bar.console.capture() as capture:
             bar.console.print(bar.get_renderable())
-        return capture.get().partition("\n")[0]
+        output.show_status(capture.get().partition("\n")[0])
 
 
 def _in_foreground() -> bool:
@@ -109,14 +134,8 @@ def _in_foreground() -> bool:
         return True
 
 
-def _new_progress(activity: str, total: float | None) -> Progress:
-    # Imported here because rich is slow to import, and most runs are too short to need it.
-    from rich import progress as columns
+def _new_progress(*columns: str | ProgressColumn) -> Progress:
     from rich.console import Console
+    from rich.progress import Progress
 
-    details: list[str | columns.ProgressColumn] = ["{task.fields[text]}"]
-    if total is not None:
-        details = [columns.TaskProgressColumn(), columns.TimeRemainingColumn(), "left"]
-    bar = columns.Progress(activity, columns.BarColumn(), *details, console=Console(stderr=True))
-    bar.add_task(activity, total=total, text="")
-    return bar
+    return Progress(*columns, console=Console(stderr=True))

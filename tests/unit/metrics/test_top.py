@@ -299,8 +299,8 @@ class Terminal:
         text = self.until(rb"\x1b\[H.+?\x1b\[H").split(b"\x1b[H")[-2].decode()
         lines = [re.sub(r"\x1b\[[0-9;]*m", "", line) for line in text.split("\r\n")]
         # Lines must be erased first, or a full-width line would lose its last character.
-        assert all(re.match(r"\x1b\[[KJ][^\x1b]*$", line) for line in lines)
-        return [line[3:] for line in lines]
+        assert all(re.match(r"\x1b\[0K[^\x1b]*$", line) for line in lines)
+        return [line[4:] for line in lines]
 
     def ended(self, code: int) -> None:
         """Check that the process exited with `code` and restored the terminal."""

@@ -18,7 +18,7 @@ from typing import Any
 import mpqueue
 from mpqueue._util.linux import filesystem
 from mpqueue.cli.commands.bench import report
-from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
+from mpqueue.cli.support import arguments, exit_codes, output, queues, render, subprocesses
 
 EXAMPLES = """\
 mpqueue bench /var/spool
@@ -92,7 +92,7 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         output.print_json({**result, "verdict": verdict})
         return exit_codes.OK
-    output.print_table([(key.replace("_", " "), _readable(value)) for key, value in result.items()])
+    render.print_table([(key.replace("_", " "), _readable(value)) for key, value in result.items()])
     print("", *(textwrap.fill(sentence, 80) for sentence in verdict), sep="\n")
     return exit_codes.OK
 

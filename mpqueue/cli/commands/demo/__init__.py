@@ -14,20 +14,23 @@ import sys
 import tempfile
 import time
 from array import array
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-from rich.progress import BarColumn, Progress
-
 import mpqueue
 from mpqueue.cli.commands.demo import workers
 from mpqueue.cli.commands.demo.workers import Job, ProgressFile
-from mpqueue.cli.support import arguments, exit_codes, output, queues, subprocesses
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    output,
+    progress_bar,
+    queues,
+    render,
+    subprocesses,
+)
 
 EXAMPLES = """\
 mpqueue demo
@@ -103,6 +106,7 @@ class Demo:
         self._total = sum(job.totals)
         self._progress_files = [ProgressFile(job.work, index) for index in range(PRODUCERS)]
         self._kills = {"producer": 0, "consumer": 0}
+        self._next_report = 0.0
         job.log.touch()
 
     def run(self) -> dict[str, Any]:
@@ -117,11 +121,11 @@ class Demo:
         consumer_stops = self._total // 2 if self._total > 1 else -1
         consumer = self._start(workers.consume, self._digests, consumer_stops)
         sealed = False
-        with _progress(self._total) as show_progress:
+        with progress_bar.erased():
             while consumer.exitcode is None or not sealed:
                 wait([p.sentinel for p in (*producers, consumer) if p.exitcode is None], 0.05)
                 delivered = self._job.log.stat().st_size // workers.RECORD.size
-                show_progress(self._put_counts()[1], delivered)
+                self._show_progress(delivered)
                 # Kill one producer and the consumer when each has done a third of its work.
                 own = self._progress_files[VICTIM].read()[1]
                 if 3 * own >= totals[VICTIM] > 1 and not self._kills["producer"]:
@@ -137,6 +141,15 @@ class Demo:
                 subprocesses.check(producers, "producer")
                 subprocesses.check([consumer], "consumer")
         return self._result(time.monotonic() - started)
+
+    def _show_progress(self, delivered: int) -> None:
+        """Show the progress on stderr, as a bar or as periodic log lines."""
+        text = f"accepted {self._put_counts()[1]}/{self._total}, delivered {delivered}"
+        if output.supports_ansi(sys.stderr):
+            progress_bar.draw(delivered, self._total, text)
+        elif time.monotonic() >= self._next_report:
+            self._next_report = time.monotonic() + 2
+            output.report(text)
 
     def _start(self, work: Any, *values: Any) -> BaseProcess:
         return subprocesses.start(work, self._job, *values)
@@ -198,42 +211,6 @@ class Demo:
         }
 
 
-@contextmanager
-def _progress(total: int) -> Iterator[Callable[[int, int], None]]:
-    """Yield a function that shows progress on stderr, as bars or as periodic log lines."""
-    if not output.supports_ansi(sys.stderr):
-        next_report = 0.0
-
-        def log(accepted: int, delivered: int) -> None:
-            nonlocal next_report
-            if time.monotonic() >= next_report:
-                next_report = time.monotonic() + 2
-                output.report(f"accepted {accepted}/{total}, delivered {delivered}")
-
-        yield log
-        return
-
-    # Workers are forked while the bars are shown, so rich must not start a thread or replace the
-    # standard streams.
-    with Progress(
-        "{task.description}",
-        BarColumn(),
-        "{task.completed:,} of {task.total:,}",
-        console=Console(stderr=True),
-        transient=True,
-        auto_refresh=False,
-        redirect_stdout=False,
-        redirect_stderr=False,
-    ) as bars:
-        puts, deliveries = (bars.add_task(name, total=total) for name in ("accepted", "delivered"))
-
-        def draw(accepted: int, delivered: int) -> None:
-            bars.update(puts, completed=accepted)
-            bars.update(deliveries, completed=min(delivered, total), refresh=True)
-
-        yield draw
-
-
 def _show(result: dict[str, Any], intact: bool) -> None:
     rows = {
         "input": "{lines:,} lines",
@@ -250,6 +227,6 @@ def _show(result: dict[str, Any], intact: bool) -> None:
         "flushes": "{flushes:,} (durability {durability}, batch size {batch})",
         "time": "{seconds:.1f} s",
     }
-    output.print_table([(name, text.format_map(result)) for name, text in rows.items()])
+    render.print_table([(name, text.format_map(result)) for name, text in rows.items()])
     verdict = "nothing lost, nothing altered" if intact else "ITEMS WERE LOST OR ALTERED"
-    print(output.color(verdict, "32" if intact else "31"))
+    print(render.colored(verdict, "green" if intact else "red"))

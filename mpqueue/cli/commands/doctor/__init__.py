@@ -21,8 +21,7 @@ from mpqueue._util.display import human_time, item_name
 from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import blockage, space
-from mpqueue.cli.monitor import render
-from mpqueue.cli.support import arguments, exit_codes, output
+from mpqueue.cli.support import arguments, exit_codes, output, render
 from mpqueue.reader import Inspection, QueueRecord, Report, inspect
 from mpqueue.reader.segment import SegmentFile, allocated_bytes, list_segments
 from mpqueue.reader.stats import allocated_free_bytes, read_stats
