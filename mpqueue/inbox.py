@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from mpqueue._core import retries
 from mpqueue._core.consumer import Consumer, Item
-from mpqueue._native import body_of
+from mpqueue._native import body_of, interrupts
 from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
@@ -147,7 +147,8 @@ class Inbox:
                 settled, or the block settled the item or ended the transaction. A nack or dead
                 letter rolls the transaction back, but after an ack or an expired lease it is
                 committed. After a commit inside the block the effect may be partial, so the item is
-                dead-lettered on its next delivery.
+                dead-lettered on its next delivery. This error is also raised, after a rollback, if
+                the block caught the KeyboardInterrupt of Ctrl-C.
             UnsettledItem: The block left a put unfinished, such as one in an uncommitted `Batch`.
                 The transaction was rolled back.
             ValueError: The item belongs to another consumer.
@@ -195,13 +196,21 @@ class Inbox:
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
                         held.remove(item)
-                before = uncommitted.puts_started()
+                before, interrupted = uncommitted.puts_started(), interrupts()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
-                # Roll back if the block left a put unfinished. Skip this check if the block has
-                # settled an item, because an acked item is never redelivered and its effect must be
-                # committed.
+                # Roll back if the block was interrupted or left a put unfinished. Skip these checks
+                # if the block has settled an item, because an acked item is never redelivered and
+                # its effect must be committed.
                 if not any(item.settled for item in held):
+                    if interrupts() > interrupted:
+                        for item in held:
+                            item._unreserve()
+                        raise TransactionError(
+                            "the block caught the exception of a signal, such as Ctrl-C, so its "
+                            "work may be unfinished. The transaction was rolled back, and the "
+                            "items stay queued; catch the exception outside the block"
+                        )
                     uncommitted.refuse_uncommitted(before)
                 if 0 < pending.reached < len(pending):
                     raise UnsettledItem(

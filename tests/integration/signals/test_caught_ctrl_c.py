@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sqlite3
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from mpqueue.inbox import Inbox, TransactionError
 from mpqueue.stores import SqliteStore, StoreQueue
 
 
@@ -72,6 +74,18 @@ def test_a_batch_block_releases_its_items(spool: Path) -> None:
             for body in batch:
                 work(bytes(body))
         assert remaining(consumer) == [b"a", b"interrupted"]
+
+
+def test_an_inbox_rolls_back_the_interrupted_transaction(q: Any, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "app.db")) as db, q.consumer() as consumer:
+        db.execute("PRAGMA journal_mode=WAL")
+        db.execute("CREATE TABLE steps (name)")
+        inbox = Inbox(db, consumer)
+        with pytest.raises(TransactionError, match="Ctrl-C"), inbox.once(consumer.reserve()):
+            db.execute("INSERT INTO steps VALUES ('debit')")
+            work(b"interrupted")
+        assert db.execute("SELECT * FROM steps").fetchall() == []
+        assert [item.attempts for item in consumer.drain(ack="on_read")] == [1] * 6
 
 
 def test_task_done_keeps_only_the_interrupted_item(q: Any) -> None:
