@@ -255,9 +255,28 @@ class _Snapshot:
                 self._write_file(target / logd.name, read_file(logd))
         self._write_file(target / "cursor", 2 * self._cursor(acks))
         self._write_file(target / TEMPORARY_META, 2 * self._newest_meta())
+        self._backdate(target)
         _sync(target)
         (target / TEMPORARY_META).rename(target / "meta")
         _sync(target)
+
+    def _backdate(self, target: Path) -> None:
+        """Give the copied files a modification time that none of the queue's own files can have.
+
+        rsync skips a file whose size and modification time, in whole seconds, match those of the
+        destination. A restore would otherwise keep a file that changed just after the backup.
+        """
+        second = int(time.time()) - 2  # File times come from a clock that can lag behind.
+        copies = [path for path in target.iterdir() if path.is_file()]
+        taken = set()
+        for name in {"meta", *(path.name for path in copies)}:
+            with contextlib.suppress(FileNotFoundError):
+                taken.add(int((self._directory / name).stat().st_mtime))
+        while second in taken:
+            second -= 1
+        for path in copies:
+            with contextlib.suppress(PermissionError):  # Some filesystems do not allow this.
+                os.utime(path, (second, second))
 
     def _clear_detached(self, generation: int, out: int) -> None:
         """Clear the `detached` flag in a segment's copy, in case it was set after the snapshot.

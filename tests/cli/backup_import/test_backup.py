@@ -471,3 +471,16 @@ def test_short_writes_are_resumed(
         patch.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:1000]))
         mpqueue.backup(spool, tmp_path / "copy")
     assert bodies(tmp_path / "copy") == [b"item"]
+
+
+def test_rsync_cannot_mistake_a_file_of_the_queue_for_its_copy(spool: Path, tmp_path: Path) -> None:
+    def seconds(directory: Path) -> set[int]:
+        return {int(path.stat().st_mtime) for path in directory.iterdir()}
+
+    with mpqueue.Queue(spool) as q:
+        q.put(b"job")
+        mpqueue.backup(spool, tmp_path / "copy")
+        finished = time.time()
+        copied = seconds(tmp_path / "copy")
+        assert max(copied) < int(finished) - 1  # No later write can get the same time.
+        assert int((spool / "cursor").stat().st_mtime) not in copied
