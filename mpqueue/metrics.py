@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import reader
 from mpqueue._model import forward_file
-from mpqueue._model.stats import Histogram
+from mpqueue._model.stats import NATIVE_NAMES, Histogram
 from mpqueue._util.extras import library
 from mpqueue.reader.stats import read_stats
 
@@ -215,28 +215,8 @@ FAMILIES: tuple[Family, ...] = (
 """All metric families, in output order. The ``forward_*`` families have samples only for queues
 that `mpqueue forward` has consumed."""
 
-# The counters that are saved in the cursor file and are therefore available before recovery.
-# Maps each Stats field to its name in the file.
-_SAVED_COUNTERS = {
-    "items_delivered": "delivered_items",
-    "items_redelivered": "redelivered_items",
-    "items_acked": "acked_items",
-    "items_nacked": "nacked_items",
-    "leases_expired": "expired_leases",
-    "dead_items": "dead_items",
-    "items_moved": "moved_items",
-    "items_skipped": "skipped_items",
-    "items_resolved": "resolved_items",
-    "bytes_resolved": "resolved_bytes",
-    "claim_gaps": "gap_items",
-    "lost_items": "lost_items",
-    "lost_bytes": "lost_bytes",
-    "lost_segments": "lost_segments",
-    "loss_events": "loss_events",
-    "full": "full_items",
-    "items_dropped": "dropped_items",
-    "torn_items": "torn_items",
-}
+# Maps Stats fields to their names in the cursor file, whose counters are available before recovery.
+_SAVED_NAMES = {**NATIVE_NAMES, "full": "full_items"}
 
 
 # ---- reading ------------------------------------------------------------------------------------
@@ -273,9 +253,8 @@ def read(path: StrPath) -> Reading:
             stats = read_stats(view)
             if stats is None:
                 saved = view.counters
-                values = {
-                    field: saved[key] for field, key in _SAVED_COUNTERS.items() if key in saved
-                }
+                keys = {each.field: _SAVED_NAMES.get(each.field, each.field) for each in FAMILIES}
+                values = {field: saved[key] for field, key in keys.items() if key in saved}
                 values["queue"] = view.options["durability"]
             else:
                 values = dict(vars(stats))

@@ -298,7 +298,7 @@ class Repair:
     rebuilt: bool
 
 
-_RENAMED = {
+NATIVE_NAMES = {
     "items_enqueued": "enqueued_items",
     "bytes_enqueued": "enqueued_bytes",
     "items_delivered": "delivered_items",
@@ -320,6 +320,7 @@ _RENAMED = {
     "lock_wait_max_seconds": "lock_wait_max_ns",
     "oldest_ready_age_seconds": "oldest_age_ns",
 }
+"""The name in the C core of each Stats field that has a different one there."""
 
 _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 
@@ -338,7 +339,7 @@ def from_native(stored: Mapping[str, Any]) -> Stats:
                 sum=stored["flush_ns"] / 1e9,
             )
         else:  # The float fields are durations, which are stored in nanoseconds.
-            value = stored[_RENAMED.get(name, name)]
+            value = stored[NATIVE_NAMES.get(name, name)]
             values[name] = value / 1e9 if kind is float else kind(value)
     return Stats(**values)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -10,7 +9,7 @@ from collections.abc import Callable, Sequence
 from mpqueue.cli.parser import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes, output
 from mpqueue.cli.support.signals import Interrupts
-from mpqueue.cli.support.watchdog import watchdog
+from mpqueue.cli.support.watchdog import discard, watchdog
 
 __all__ = ["SUBCOMMANDS", "build_parser", "main"]
 
@@ -38,7 +37,7 @@ def run_command(command: Callable[[], int]) -> int:
             code = _report_errors(command)
         return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
     except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
-        _drop_output()
+        discard(sys.stdout.fileno())  # The flush at exit must not fail or block.
         return 128 + (signal.SIGINT if isinstance(interrupt, KeyboardInterrupt) else signal.SIGTERM)
     finally:
         watchdog.stop()
@@ -70,12 +69,5 @@ def _report_errors(command: Callable[[], int]) -> int:
         try:
             sys.stdout.flush()
         except (OSError, ValueError):
-            _drop_output()
+            discard(sys.stdout.fileno())  # The flush at exit must not fail or block.
     return code
-
-
-def _drop_output() -> None:
-    """Redirect stdout to /dev/null, so that flushing it at exit cannot fail or block."""
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, sys.stdout.fileno())
-    os.close(null)

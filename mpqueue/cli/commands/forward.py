@@ -147,19 +147,14 @@ def run(args: argparse.Namespace) -> int:
 
 def _forward(forwarder: Forwarder, once: bool) -> int:
     notifier = Notifier()
-    ready = False
-
-    def alive() -> None:
-        nonlocal ready
-        if not ready:
-            notifier.notify("READY=1")
-            ready = True
-        notifier.heartbeat(f"{forwarder.sent} sent")
-
     failed, stopped = True, False
     forwarder._reported_after = (exit_codes.Terminated,)
     try:
-        forwarder.run(once=once, heartbeat=alive, interval=notifier.interval)
+        forwarder.run(
+            once=once,
+            heartbeat=lambda: notifier.alive(f"{forwarder.sent} sent"),
+            interval=notifier.interval,
+        )
         failed = False
     except exit_codes.Terminated:
         # Status 0 must mean that every ready item was sent.

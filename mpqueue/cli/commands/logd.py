@@ -73,15 +73,6 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError(f"--file {args.file} is not a regular file")
     line = _line_formatter(args)
     notifier = Notifier()
-    ready = False
-
-    def alive() -> None:
-        nonlocal ready
-        if not ready:
-            notifier.notify("READY=1")
-            ready = True
-        notifier.heartbeat()
-
     with _ignore_sighup(), _open(args.path, args.key_file) as queue:
         file = LogFile(
             os.path.abspath(args.file),
@@ -95,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
         writer = LogWriter(queue, file, line, batch=BATCH, wait=args.wait, on_warning=output.report)
         writer._reported_after = (exit_codes.Terminated,)
         try:
-            writer.run(once=args.until_empty, heartbeat=alive, interval=notifier.interval)
+            writer.run(once=args.until_empty, heartbeat=notifier.alive, interval=notifier.interval)
         except BlockingIOError as error:
             output.report(str(error))
             return exit_codes.BUSY

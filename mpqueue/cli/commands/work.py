@@ -14,7 +14,15 @@ from typing import Any
 import mpqueue
 from mpqueue._pool.pool import GRACE_SECONDS, WorkerPool
 from mpqueue._pool.summary import Summary
-from mpqueue.cli.support import arguments, exit_codes, key_file, output, progress_bar, supervision
+from mpqueue.cli.support import (
+    arguments,
+    exit_codes,
+    key_file,
+    output,
+    progress_bar,
+    supervision,
+    watchdog,
+)
 from mpqueue.codecs import Aes, registry
 
 EXAMPLES = """
@@ -90,10 +98,7 @@ def run(args: argparse.Namespace) -> int:
     if sys.__stdout__ is None:
         # stdout is closed, so Python would silently discard what a job prints. Replace stdout with
         # a broken pipe, so that such a job fails and its item stays queued.
-        reading, writing = os.pipe()
-        os.dup2(writing, 1)
-        os.close(reading)
-        os.close(writing)
+        watchdog.break_pipe(watchdog.STDOUT)
     with _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 

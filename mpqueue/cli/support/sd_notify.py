@@ -33,6 +33,7 @@ class Notifier:
         self._ping_due = self.due = time.monotonic() + self.interval
         """The monotonic time at which heartbeat() must next be called."""
         self._status, self._status_due = "", -math.inf
+        self._ready = False
 
     def notify(self, *assignments: str) -> None:
         """Send assignments such as `READY=1` or `STOPPING=1`, ignoring delivery errors."""
@@ -41,6 +42,13 @@ class Notifier:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.settimeout(1.0)
             sock.sendto("\n".join(assignments).encode(), self._address)
+
+    def alive(self, status: str = "") -> None:
+        """Like `heartbeat`, but also report readiness on the first call."""
+        if not self._ready:
+            self._ready = True
+            self.notify("READY=1")
+        self.heartbeat(status)
 
     def heartbeat(self, status: str = "") -> None:
         """Ping the watchdog if a ping is due, and send a changed status at most once per second."""

@@ -53,19 +53,24 @@ class OutputWatchdog:
                 writable = select.select([], [descriptor], [], 0)[1]
                 self._full_samples[descriptor] = 0 if writable else samples + 1
                 if self._full_samples[descriptor] == STALLED_SAMPLES:
-                    _disconnect(descriptor)
+                    # Writes to stdout must fail. With /dev/null, they would succeed and the
+                    # discarded items would be acked.
+                    (break_pipe if descriptor == STDOUT else discard)(descriptor)
 
 
-def _disconnect(descriptor: int) -> None:
-    if descriptor == STDOUT:
-        # Use a broken pipe so that writes fail. With /dev/null, writes would succeed and the
-        # discarded items would be acked.
-        reading, replacement = os.pipe()
-        os.close(reading)
-    else:
-        replacement = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(replacement, descriptor)
-    os.close(replacement)
+def break_pipe(descriptor: int) -> None:
+    """Replace `descriptor` with a broken pipe, so that writes to it fail."""
+    reading, writing = os.pipe()
+    os.close(reading)
+    os.dup2(writing, descriptor)
+    os.close(writing)
+
+
+def discard(descriptor: int) -> None:
+    """Replace `descriptor` with /dev/null, so that writes to it cannot fail or block."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, descriptor)
+    os.close(null)
 
 
 watchdog = OutputWatchdog()

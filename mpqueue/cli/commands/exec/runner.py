@@ -212,15 +212,20 @@ class Runner(Supervisor):
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
     def _could_not_start(self, items: Items, error: OSError) -> None:
+        text = f"{self._args.command[0]}: {error.strerror}"
         if error.errno == errno.E2BIG:  # This item's headers do not fit in the environment.
             self._handle_failure(items, f"cannot be started: {error.strerror}", b"")
-            return
-        self.deliveries.release(items)
-        text = f"{self._args.command[0]}: {error.strerror}"
-        if error.errno in _NOT_STARTED:
-            self.stop(exit_codes.UsageError(f"exec: {text}; {_describe_kept(items)}"))
+        elif error.errno in _NOT_STARTED:
+            self._refuse_command(items, text)
         else:
+            self.deliveries.release(items)
             self.stop(OSError(error.errno, text))
+
+    def _refuse_command(self, items: Items, problem: str) -> None:
+        """Release the items and stop with a usage error, because the command is at fault."""
+        self.deliveries.release(items)
+        kept = f"{describe(items)} {'stays' if len(items) == 1 else 'stay'} in the queue"
+        self.stop(exit_codes.UsageError(f"exec: {problem}; {kept}"))
 
     # ---- settling
 
@@ -253,21 +258,19 @@ class Runner(Supervisor):
             # signals every process of a service. The items are not at fault, so count no attempt.
             self.deliveries.release(items)
         elif code == 0:
-            self.deliveries.release(items)
-            text = (
-                f"exec: {self._args.command[0]} exited with status 0 after reading only "
+            self._refuse_command(
+                items,
+                f"{self._args.command[0]} exited with status 0 after reading only "
                 f"{command.input_offset} bytes of its batch; make it read all of stdin, or omit "
-                f"--batch; {_describe_kept(items)}"
+                "--batch",
             )
-            self.stop(exit_codes.UsageError(text))
         elif code in RETRY:
             self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:
             self.deliveries.reject(items[0], _failure_reason(cause, command.pipe.tail), cause)
         elif code in CANNOT_RUN:
-            self.deliveries.release(items)
             text = f"{self._args.command[0]}: {cause}, which means that it cannot be run"
-            self.stop(exit_codes.UsageError(f"exec: {text}; {_describe_kept(items)}"))
+            self._refuse_command(items, text)
         else:
             self._handle_failure(items, cause, command.pipe.tail)
 
@@ -293,7 +296,3 @@ def _failure_reason(cause: str, tail: bytes) -> str:
     """Append the end of the command's stderr to a failure reason."""
     text = " ".join(tail.decode("utf-8", "replace").split())
     return f"{cause}: {output.printable(text)}" if text else cause
-
-
-def _describe_kept(items: Items) -> str:
-    return f"{describe(items)} {'stays' if len(items) == 1 else 'stay'} in the queue"
