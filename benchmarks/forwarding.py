@@ -223,18 +223,5 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     return reports
 
 
-def main() -> None:
-    """Run the benchmark, and optionally store its results."""
-    parser = harness.argument_parser(__doc__)
-    parser.set_defaults(rounds=5, seconds=1.0)
-    parser.add_argument("--publish", action="store_true", help="write results/forwarding.{json,md}")
-    arguments = parser.parse_args()
-    data = harness.run(arguments, measure)
-    if arguments.publish:
-        harness.write_json(harness.RESULTS / "forwarding.json", data)
-        summary = harness.as_markdown(data, "forwarding.py --publish")
-        (harness.RESULTS / "forwarding.md").write_text(summary)
-
-
 if __name__ == "__main__":
-    main()
+    harness.publishing_main("forwarding", __doc__, measure, rounds=5, seconds=1.0)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -84,21 +84,15 @@ def _backlog(options: harness.Options) -> harness.Report:
     return _add_slowdown(report, "backlog", "slowest relative to the smallest backlog")
 
 
-def _attached(path: Path, members: int) -> Iterator[None]:
-    """Keep `members` idle handles open until the generator is resumed."""
-    with ExitStack() as stack:
-        for _ in range(members):
-            stack.enter_context(load("mpqueue").Queue(path))
-        yield
-
-
 def _members(options: harness.Options) -> harness.Report:
     context = harness.CONTEXT
     with ExitStack() as stack:
         queues, ready, finished = {}, context.Semaphore(0), context.Event()
 
         def hold(path: Path, members: int) -> None:
-            for _ in _attached(path, members):
+            with ExitStack() as handles:
+                for _ in range(members):
+                    handles.enter_context(load("mpqueue").Queue(path))
                 ready.release()
                 finished.wait()
 

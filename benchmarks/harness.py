@@ -9,7 +9,6 @@ a median with the minimum and maximum.
 from __future__ import annotations
 
 import argparse
-import importlib
 import importlib.util
 import json
 import multiprocessing
@@ -27,7 +26,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from systems import System
+from systems import System, load
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benchmarks" / "results"
@@ -98,17 +97,6 @@ def _cpu_model() -> str:
     return platform.machine()
 
 
-def filesystem_of(path: Path) -> str:
-    """Return the type of the filesystem that contains `path`."""
-    best, kind = "", "unknown"
-    for line in Path("/proc/mounts").read_text().splitlines():
-        _, mount, name, *_ = line.split()
-        inside = mount == "/" or str(path) == mount or str(path).startswith(mount + "/")
-        if inside and len(mount) >= len(best):
-            best, kind = mount, name
-    return kind
-
-
 def _commit() -> str:
     command = ["git", "rev-parse", "--short", "HEAD"]
     try:
@@ -123,7 +111,7 @@ def machine(directory: Path) -> dict[str, Any]:
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
         "kernel": platform.release(),
-        "filesystem": filesystem_of(directory.resolve()),
+        "filesystem": load("mpqueue._util.linux").filesystem(directory.resolve()),
         "python": platform.python_version(),
         "date": time.strftime("%Y-%m-%d"),
         "commit": _commit(),
@@ -140,8 +128,7 @@ def describe(facts: dict[str, Any]) -> str:
 
 def refuse_debug_build() -> None:
     """Exit if the C extension was built with assertions."""
-    native = importlib.import_module("mpqueue._native")
-    if getattr(native, "DEBUG", False):
+    if getattr(load("mpqueue._native"), "DEBUG", False):
         sys.exit("cannot benchmark a debug build; install a release build with 'pip install .'")
 
 
@@ -260,15 +247,20 @@ def available(*systems: System) -> list[System]:
 
 def show(report: Report) -> None:
     """Print a report as an aligned table."""
-    print(f"\n{report.title}")
+    from rich.console import Console
+    from rich.table import Column, Table
+
+    numbers = (Column(justify="right", no_wrap=True) for _ in range(2))
+    table = Table.grid(Column(), *numbers, padding=(0, 0, 0, 2), pad_edge=True)
     for row in report.rows:
-        low, high = min(row.rates), max(row.rates)
-        each = 1e6 / row.median
-        spread = f"{low:,.0f} .. {high:,.0f}"
-        print(f"  {row.name:36} {row.median:>12,.0f}/s {each:>10.2f} us  [{spread}]  {row.note}")
+        spread = f"[{min(row.rates):,.0f} .. {max(row.rates):,.0f}]"
+        each = f"{1e6 / row.median:.2f} us"
+        table.add_row(row.name, f"{row.median:,.0f}/s", each, spread, row.note)
     for metric in report.metrics:
-        low, high = min(metric.values), max(metric.values)
-        print(f"  {metric.label:50} {metric.median:>9.2f} {metric.unit}  [{low:.2f} .. {high:.2f}]")
+        spread = f"[{min(metric.values):.2f} .. {max(metric.values):.2f}]"
+        table.add_row(metric.label, f"{metric.median:.2f} {metric.unit}", "", spread)
+    width = None if sys.stdout.isatty() else 200
+    Console(width=width, markup=False, highlight=False).print(f"\n{report.title}", table)
 
 
 def as_json(reports: Sequence[Report], options: Options) -> dict[str, Any]:
@@ -366,3 +358,20 @@ def write_json(path: Path, data: dict[str, Any]) -> None:
 def main(description: str | None, measure: Callable[[Options], Iterable[Report]]) -> None:
     """Run a benchmark with the options given on the command line."""
     run(argument_parser(description).parse_args(), measure)
+
+
+def publishing_main(
+    name: str,
+    description: str | None,
+    measure: Callable[[Options], Iterable[Report]],
+    **defaults: float,
+) -> None:
+    """Like `main()`, but add --publish, which stores the results of the script `name`.py."""
+    parser = argument_parser(description)
+    parser.set_defaults(**defaults)
+    parser.add_argument("--publish", action="store_true", help=f"write results/{name}.{{json,md}}")
+    arguments = parser.parse_args()
+    data = run(arguments, measure)
+    if arguments.publish:
+        write_json(RESULTS / f"{name}.json", data)
+        (RESULTS / f"{name}.md").write_text(as_markdown(data, f"{name}.py --publish"))

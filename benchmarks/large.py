@@ -21,17 +21,6 @@ BACKLOG_BYTES = 120_000_000
 
 
 class _Mpqueue(systems.Mpqueue):
-    def __init__(self, durability: str, body: bytes) -> None:
-        super().__init__(durability)
-        self.body = body
-
-    def produce(self, count: int) -> Iterator[None]:
-        with self._open() as q:
-            yield
-            for _ in range(count):
-                q.put(self.body)
-            yield
-
     def consume(self, count: int) -> Iterator[None]:
         with self._open() as q, q.consumer() as consumer:
             yield
@@ -39,18 +28,6 @@ class _Mpqueue(systems.Mpqueue):
                 with consumer.reserve() as item:
                     _ = item.body
             yield
-
-
-class _FasterFifo(systems.FasterFifo):
-    def __init__(self, body: bytes) -> None:
-        super().__init__()
-        self.body = body
-
-    def produce(self, count: int) -> Iterator[None]:
-        yield
-        for _ in range(count):
-            self.queue.put(self.body, True, 600.0)
-        yield
 
 
 class _HashAndWrite(systems.System):
@@ -103,7 +80,7 @@ def _compare(
     options: harness.Options, title: str, items: int, other: systems.System, *ours: systems.System
 ) -> harness.Report:
     """Run a fixed number of items through each system. A consumer runs if `other` has one."""
-    consumers = int(isinstance(other, _FasterFifo))
+    consumers = int(isinstance(other, systems.FasterFifo))
     contenders = harness.available(*ours, other)
     report = harness.Report(title, [harness.Row(each.name, [], each.note) for each in contenders])
     for _ in range(options.rounds):
@@ -158,11 +135,11 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
     """Report the transfer of large items, durable puts of them, and a drain from the disk."""
     frame, photo = os.urandom(FRAME), os.urandom(100_000)
     title = "Items of 6 MB, 1 producer -> 1 consumer"
-    ours = _Mpqueue("none", frame), _HashAndCopy(frame)
-    yield _compare(options, title, 200, _FasterFifo(frame), *ours)
+    ours = _Mpqueue("none", value=frame), _HashAndCopy(frame)
+    yield _compare(options, title, 200, systems.FasterFifo(value=frame), *ours)
     for label, body, items in ("100 KB", photo, 1000), ("6 MB", frame, 30):
         title = f"Durable puts of {label}"
-        yield _compare(options, title, items, _HashAndWrite(body), _Mpqueue("group", body))
+        yield _compare(options, title, items, _HashAndWrite(body), _Mpqueue("group", value=body))
     yield _cold(options)
 
 

@@ -101,7 +101,8 @@ class Standard(_Logging):
         return logging.handlers.QueueListener(self._queue, handler)
 
 
-def _pair(title: str, key: str, options: harness.Options, producers: int) -> harness.Report:
+def _pair(options: harness.Options, producers: int) -> harness.Report:
+    title, key = f"{producers} logging process(es), 1 listener", f"logging/{producers}"
     ours, theirs = Mpqueue("interval"), Standard()
     contenders: list[systems.System] = [ours, Mpqueue("none"), theirs]
     report = harness.Report(
@@ -113,15 +114,7 @@ def _pair(title: str, key: str, options: harness.Options, producers: int) -> har
 
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Time each run until the last record is handled, with one and with four producers."""
-    return [
-        _pair(
-            f"{producers} logging process(es), 1 listener",
-            f"logging/{producers}",
-            options,
-            producers,
-        )
-        for producers in (1, 4)
-    ]
+    return [_pair(options, producers) for producers in (1, 4)]
 
 
 if __name__ == "__main__":

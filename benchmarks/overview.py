@@ -12,7 +12,6 @@ it. A run takes less than a minute on an idle machine.
 from __future__ import annotations
 
 import contextlib
-import queue
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,35 +31,6 @@ POLICIES = {
     "none": "survives process crashes only",
 }
 POLL_S = 0.001
-
-
-def _work(q: Any, count: int) -> None:
-    for _ in range(count):
-        q.get()
-        q.task_done()
-
-
-class MpqueueDicts(systems.Mpqueue):
-    """mpqueue used through the methods of `queue.Queue`."""
-
-    def __init__(self, durability: str) -> None:
-        super().__init__(durability, codec="json")
-
-    def produce(self, count: int) -> Iterator[None]:
-        with self._open() as q:
-            put = q.put
-            yield
-            for _ in range(count):
-                put(JOB)
-            yield
-
-    def consume(self, count: int) -> Iterator[None]:
-        with self._open() as q:
-            with contextlib.suppress(queue.Empty):
-                q.get_nowait()  # The first call opens the consumer, which is part of the setup.
-            yield
-            _work(q, count)
-            yield
 
 
 class PersistQueue(systems.System):
@@ -111,13 +81,13 @@ class PersistQueue(systems.System):
 
 def measure(options: harness.Options) -> Iterator[harness.Report]:
     """Report the end-to-end rate of each queue for both workloads."""
-    for title, system_class, value in (
-        ("Dicts: put, get, task_done", MpqueueDicts, JOB),
-        ("100 bytes: put, reserve, ack", systems.Mpqueue, BODY),
+    for title, system_class, value, codec in (
+        ("Dicts: put, get, task_done", systems.MpqueueGet, JOB, "json"),
+        ("100 bytes: put, reserve, ack", systems.Mpqueue, BODY, None),
     ):
         contenders: list[systems.System] = [PersistQueue(value)]
         for policy, note in POLICIES.items():
-            system = system_class(policy)
+            system = system_class(policy, value=value, codec=codec)
             system.name = f'mpqueue "{policy}"' + (" (default)" if policy == "group" else "")
             system.note = note
             contenders.append(system)

@@ -280,16 +280,5 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
     yield _resources(options)
 
 
-def main() -> None:
-    """Run the benchmark, and optionally store its results."""
-    parser = harness.argument_parser(__doc__)
-    parser.add_argument("--publish", action="store_true", help="write results/pool.{json,md}")
-    arguments = parser.parse_args()
-    data = harness.run(arguments, measure)
-    if arguments.publish:
-        harness.write_json(harness.RESULTS / "pool.json", data)
-        (harness.RESULTS / "pool.md").write_text(harness.as_markdown(data, "pool.py --publish"))
-
-
 if __name__ == "__main__":
-    main()
+    harness.publishing_main("pool", __doc__, measure)

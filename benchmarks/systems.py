@@ -2,11 +2,12 @@
 
 Each role (produce, consume or cycle) is a generator that yields once after its setup and once after
 the measured loop, and then cleans up. The loops are written out for each system so that no adapter
-call is included in the time. Item bodies are 100 bytes.
+call is included in the time. Item bodies are 100 bytes by default.
 """
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import multiprocessing
 import os
@@ -55,7 +56,10 @@ class System:
 class Mpqueue(System):
     """mpqueue under one durability policy, item by item or in batches."""
 
-    def __init__(self, durability: str, batch: int = 1, **options: object) -> None:
+    def __init__(
+        self, durability: str, batch: int = 1, value: object = BODY, **options: object
+    ) -> None:
+        self.value = value
         self.options: dict[str, Any] = {"durability": durability, **options}
         self.step = batch
         self.name = f"mpqueue {durability}" + (f", batches of {batch}" if batch > 1 else "")
@@ -72,11 +76,12 @@ class Mpqueue(System):
 
     def produce(self, count: int) -> Iterator[None]:
         q = self._open()
-        put, put_many, bodies = q.put, q.put_many, [BODY] * self.step
+        put, put_many, bodies = q.put, q.put_many, [self.value] * self.step
+        value = self.value
         yield
         if self.step == 1:
             for _ in range(count):
-                put(BODY)
+                put(value)
         else:
             for _ in range(count // self.step):
                 put_many(bodies)
@@ -113,6 +118,25 @@ class Mpqueue(System):
             reserve().ack()
         yield
         q.close()
+
+
+def get_and_finish(q: Any, count: int) -> None:
+    """Call get() and task_done(). In a generator, each call would also be checked for a yield."""
+    for _ in range(count):
+        q.get()
+        q.task_done()
+
+
+class MpqueueGet(Mpqueue):
+    """mpqueue consumed through the methods of `queue.Queue`."""
+
+    def consume(self, count: int) -> Iterator[None]:
+        with self._open() as q:
+            with contextlib.suppress(queue.Empty):
+                q.get_nowait()  # The first call opens the consumer, which is part of the setup.
+            yield
+            get_and_finish(q, count)
+            yield
 
 
 class _Inherited(System):
@@ -172,7 +196,8 @@ class FasterFifo(System):
     note = "in memory"
     package = "faster_fifo"
 
-    def __init__(self, batch: int = 1) -> None:
+    def __init__(self, batch: int = 1, value: bytes = BODY) -> None:
+        self.value = value
         self.step = batch
         self.name = "faster-fifo" + (f", batches of {batch}" if batch > 1 else "")
 
@@ -183,11 +208,12 @@ class FasterFifo(System):
         )
 
     def produce(self, count: int) -> Iterator[None]:
-        put, put_many, bodies = self.queue.put, self.queue.put_many, [BODY] * self.step
+        put, put_many, bodies = self.queue.put, self.queue.put_many, [self.value] * self.step
+        value = self.value
         yield
         if self.step == 1:
             for _ in range(count):
-                put(BODY, True, 600.0)
+                put(value, True, 600.0)
         else:
             for _ in range(count // self.step):
                 put_many(bodies, True, 600.0)

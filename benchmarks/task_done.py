@@ -6,11 +6,9 @@ The second sends pickled dicts from one process to another.
 
 from __future__ import annotations
 
-import multiprocessing
 import pickle
 import time
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import harness
@@ -28,12 +26,6 @@ EVENT = {
 }
 
 
-def _work(q: Any, count: int) -> None:
-    for _ in range(count):
-        q.get()
-        q.task_done()
-
-
 def _reserve_ack(q: Any) -> float:
     consumer = q.consumer()
     started = time.perf_counter()
@@ -46,7 +38,7 @@ def _get_task_done(q: Any) -> float:
     q.get()  # This takes the consumer role.
     q.task_done()
     started = time.perf_counter()
-    _work(q, BACKLOG)
+    systems.get_and_finish(q, BACKLOG)
     return time.perf_counter() - started
 
 
@@ -82,61 +74,6 @@ def _backlog(options: harness.Options) -> harness.Report:
     return report
 
 
-class _Dicts(systems.System):
-    def open(self) -> Any:
-        raise NotImplementedError(self.name)
-
-    def produce(self, count: int) -> Iterator[None]:
-        q = self.open()
-        yield
-        for _ in range(count):
-            q.put(EVENT)
-        yield
-        q.close()
-
-
-class Mpqueue(_Dicts):
-    name = "mpqueue none"
-    note = "put, get, task_done"
-
-    def prepare(self, directory: Path) -> None:
-        super().prepare(directory)
-        self.open().close()
-
-    def finish(self, directory: Path) -> None:
-        load("mpqueue").destroy(directory / "queue")
-
-    def open(self) -> Any:
-        path = self.directory / "queue"
-        return load("mpqueue").Queue(path, durability="none", codec="unsafe-pickle")
-
-    def consume(self, count: int) -> Iterator[None]:
-        q = self.open()
-        yield
-        _work(q, count)  # In a generator, each call would also be checked for a yield.
-        yield
-        q.close()
-
-
-class Standard(_Dicts):
-    name = "multiprocessing.Queue"
-    note = "put, get"
-
-    def prepare(self, directory: Path) -> None:
-        super().prepare(directory)
-        self._queue = multiprocessing.get_context("fork").Queue()
-
-    def open(self) -> Any:
-        return self._queue
-
-    def consume(self, count: int) -> Iterator[None]:
-        q = self.open()
-        yield
-        for _ in range(count):
-            q.get()
-        yield
-
-
 class PickleOnly(systems.System):
     """An upper bound for any queue: the two processes pickle and unpickle, but share nothing."""
 
@@ -158,11 +95,14 @@ class PickleOnly(systems.System):
 
 
 def _dicts(options: harness.Options) -> harness.Report:
-    contenders = [Mpqueue(), Standard(), PickleOnly()]
+    ours = systems.MpqueueGet("none", value=EVENT, codec="unsafe-pickle")
+    standard = systems.MultiprocessingQueue(EVENT)
+    ours.note, standard.note = "put, get, task_done", "put, get"
+    contenders = [ours, standard, PickleOnly()]
     rows = harness.interleave(contenders, options, producers=1, consumers=1)
     report = harness.Report("Pickled dicts, 1 producer, 1 consumer", rows)
-    report.ratio("task_done/dicts", f"relative to {Standard.name}", Mpqueue.name, Standard.name)
-    report.ratio("task_done/dicts/limit", "upper bound of that", PickleOnly.name, Standard.name)
+    report.ratio("task_done/dicts", f"relative to {standard.name}", ours.name, standard.name)
+    report.ratio("task_done/dicts/limit", "upper bound of that", PickleOnly.name, standard.name)
     return report
 
 

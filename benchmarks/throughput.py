@@ -7,11 +7,12 @@ high-water mark of each pyzmq socket.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import harness
 import systems
 
-_RING = {"segment_size": 1 << 22, "max_segments": 4, "keep_segments": 4}
+_RING: dict[str, Any] = {"segment_size": 1 << 22, "max_segments": 4, "keep_segments": 4}
 
 
 def _compare(options: harness.Options, producers: int) -> harness.Report:
