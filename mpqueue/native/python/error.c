@@ -119,3 +119,16 @@ PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq
 {
     return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(state, status, error);
 }
+
+void error_raise_decode(PyObject *decoder, PyObject *item)
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    PyErr_NormalizeException(&kind, &error, &traceback);
+    if (traceback)
+        (void)PyException_SetTraceback(error, traceback);
+    Py_XDECREF(PyObject_CallMethod(decoder, "fail", "OO", item, error));
+    Py_XDECREF(kind);
+    Py_XDECREF(error);
+    Py_XDECREF(traceback);
+}

@@ -522,20 +522,6 @@ static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 
 /* ---- typed items ----------------------------------------------------------------------------- */
 
-/* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
-static void decode_fail(PyObject *decoder, PyObject *item)
-{
-    PyObject *kind, *error, *traceback;
-    PyErr_Fetch(&kind, &error, &traceback);
-    PyErr_NormalizeException(&kind, &error, &traceback);
-    if (traceback)
-        (void)PyException_SetTraceback(error, traceback);
-    Py_XDECREF(PyObject_CallMethod(decoder, "fail", "OO", item, error));
-    Py_XDECREF(kind);
-    Py_XDECREF(error);
-    Py_XDECREF(traceback);
-}
-
 int typed_decode(struct typed_object *typed)
 {
     if (typed->value)
@@ -547,7 +533,7 @@ int typed_decode(struct typed_object *typed)
     PyObject *value =
         decode ? UNLOCKED(PyObject_CallFunctionObjArgs(decode, typed->item.body, NULL)) : NULL;
     if (!value && PyErr_ExceptionMatches(PyExc_Exception))
-        decode_fail(decoder, (PyObject *)typed);
+        error_raise_decode(decoder, (PyObject *)typed);
     Py_DECREF(decoder);
     if (!value)
         return -1;

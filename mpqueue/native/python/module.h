@@ -343,6 +343,8 @@ PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_e
 /* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited
  * through fork(). */
 PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
+/* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
+void error_raise_decode(PyObject *decoder, PyObject *item);
 
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
