@@ -22,9 +22,9 @@ format:
 native:
     make -C tests/native check
 
-# Build the package and install it into the active environment.
+# Build the package with assertions and install it into the active environment.
 install:
-    pip install ".[test]"
+    pip install ".[test]" --config-settings cmake.build-type=Debug
 
 # Run pytest with the given arguments.
 test *arguments:

@@ -1,6 +1,7 @@
 # Builds the C core (mpqcore) and the Python extension that wraps it (_native).
 # pip runs this through scikit-build-core. The C tests use the Makefile in tests/native.
 cmake_minimum_required(VERSION 3.26)
+set(CMAKE_C_FLAGS_DEBUG_INIT -O1) # The tests run on debug builds, which keep the assertions.
 project(mpqueue LANGUAGES C)
 
 if(NOT CMAKE_BUILD_TYPE)
