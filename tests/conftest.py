@@ -25,6 +25,9 @@ from mpqueue._util import uncommitted
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Otherwise every process that imports NumPy starts threads that spin while they wait for work.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
 pytest_plugins = ["databases", "instruments", "seeds", "skips"]
 
 OpenQueue = Callable[..., mpqueue.Queue]

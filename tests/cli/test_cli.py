@@ -21,6 +21,7 @@ import pytest
 import forked
 import mpqueue
 from forked_cli import run_cli
+from instruments import exhaustive
 from mpqueue._model import layout
 from mpqueue.cli.commands.bench import report as bench_report
 from mpqueue.reader import inspect
@@ -291,7 +292,7 @@ def test_signal_interrupts_a_waiting_get(path: str) -> None:
 
 
 @pytest.mark.crash
-@pytest.mark.parametrize("durability", ["group", "none"])
+@pytest.mark.parametrize("durability", ["group", *exhaustive("none")])
 def test_demo_loses_no_items_when_it_kills_workers(
     run: Run, tmp_path: Path, durability: str
 ) -> None:

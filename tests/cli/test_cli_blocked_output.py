@@ -41,6 +41,10 @@ ARGUMENTS = {
     "bench": "--seconds 50ms --durability none",
     "demo": "",
 }
+CASES = [(name, signal.SIGTERM) for name in SUBCOMMANDS]
+CASES += [(name, signal.SIGINT) for name in ("get", "put", "exec")]
+QUICK = {(name, signal.SIGTERM) for name in ("get", "put", "exec", "forward", "stats", "seal")}
+QUICK.add(("get", signal.SIGINT))
 
 
 @pytest.fixture
@@ -68,8 +72,10 @@ def _wait_until_asleep(process: subprocess.Popen[bytes]) -> None:
 
 @pytest.mark.parametrize(
     ("name", "number"),
-    [(name, signal.SIGTERM) for name in SUBCOMMANDS]
-    + [(name, signal.SIGINT) for name in ("get", "put", "exec")],
+    [
+        pytest.param(name, number, marks=() if (name, number) in QUICK else pytest.mark.exhaustive)
+        for name, number in CASES
+    ],
 )
 def test_one_signal_stops_a_blocked_subcommand(
     tmp_path: Path, full_pipe: int, name: str, number: int

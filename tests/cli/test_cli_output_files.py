@@ -147,6 +147,7 @@ def test_get_leaves_no_partial_item_in_a_full_file(
     file.unlink()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("error", "code", "left"), [("EIO", 74, 2), ("EINVAL", 0, 0)])
 @pytest.mark.parametrize("command", ["exec {} -- cat", "work {} builtins:print"])
 def test_the_output_file_of_jobs_is_synced_before_the_ack(

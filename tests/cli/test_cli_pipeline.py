@@ -74,12 +74,12 @@ def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
     ("form", "command"),
     [
         ("--frame=u32", "import"),
-        ("--null", "put --jsonl"),
-        ("--null", "put"),  # It would join the items.
-        ("--frame=u32", "put --null"),
-        ("--lines", "put --file /dev/stdin"),
-        ("--jsonl", "import --skip 1"),
-        ("--jsonl", "put --jsonl"),  # It would discard the deduplication key.
+        pytest.param("--null", "put --jsonl", marks=pytest.mark.exhaustive),
+        ("--null", "put"),
+        pytest.param("--frame=u32", "put --null", marks=pytest.mark.exhaustive),
+        pytest.param("--lines", "put --file /dev/stdin", marks=pytest.mark.exhaustive),
+        pytest.param("--jsonl", "import --skip 1", marks=pytest.mark.exhaustive),
+        ("--jsonl", "put --jsonl"),
     ],
 )
 def test_a_mistaken_option_loses_nothing(tmp_path: Path, form: str, command: str) -> None:

@@ -48,6 +48,7 @@ def _apply_remedy(path: Path, code: int = 6) -> None:
     assert main(["doctor", str(path)]) == 0
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("reboot", [False, True])
 @pytest.mark.parametrize(
     "limits",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,28 @@ def size(default: int, *, full: int) -> int:
 def exhaustive(*values: object) -> list[object]:
     """Return parameters that run only with the exhaustive tests, because they are slow variants."""
     return [pytest.param(value, marks=pytest.mark.exhaustive) for value in values]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Implement the `each_value` marker for tests whose parameters are independent.
+
+    The default suite runs enough combinations to use every value of every parameter. The other
+    combinations are marked exhaustive.
+    """
+    cases = yield
+    if isinstance(cases, list) and cases and cases[0].get_closest_marker("each_value"):
+        unused = {
+            case: {(name, repr(value)) for name, value in case.callspec.params.items()}
+            for case in cases
+            if not case.get_closest_marker("exhaustive")
+        }
+        while any(unused.values()):
+            used = unused.pop(max(unused, key=lambda case: len(unused[case])))
+            unused = {case: values - used for case, values in unused.items()}
+        for case in unused:
+            case.add_marker(pytest.mark.exhaustive)
+    return cases
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -278,6 +278,7 @@ def test_backup_retries_if_a_newly_detached_segment_is_deleted(
     assert (result.items, verify(result.path).corrupt) == (0, False)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("step", range(3))
 @pytest.mark.parametrize("action", ["hold", "resolve", "compact"])
 def test_backup_is_consistent_while_held_items_change(
@@ -326,6 +327,7 @@ def test_backup_is_consistent_while_held_items_change(
         assert delivered == [record.seq for record in records if not record.due_at]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("way", ["dead-letter", "redrive"])
 @pytest.mark.parametrize("step", range(6))
 def test_backup_includes_an_item_being_dead_lettered_or_redriven(

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from instruments import exhaustive
 from mpqueue.cli import main
 from mpqueue.reader import verify
 
@@ -23,7 +24,7 @@ def replace_if_changed(source: str, target: str) -> None:
         Path(shutil.copy2(source, target + ".part")).replace(path)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [0, 1, 2, *exhaustive(*range(3, 10))])
 def test_restore_over_a_queue(spool: Path, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     copy = replace_if_changed if seed % 2 else shutil.copy2
@@ -51,6 +52,7 @@ def test_restore_over_a_queue(spool: Path, tmp_path: Path, seed: int) -> None:
             assert (len(pending), len(queue)) == (0, 0)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("saved", [0, 2, 10])
 @pytest.mark.parametrize("later", [0, 1, 30])
 def test_a_backup_copied_over_a_queue_has_exactly_its_items(

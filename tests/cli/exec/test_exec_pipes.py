@@ -23,8 +23,8 @@ LINE = ["--", "sh", "-c", "cat; echo"]
     ("words", "sealed", "code"),
     [
         (["exec", *LINE], False, 0),
-        (["exec", *LINE], True, 141),
-        (["exec", "--", "cat"], False, 0),
+        pytest.param(["exec", *LINE], True, 141, marks=pytest.mark.exhaustive),
+        pytest.param(["exec", "--", "cat"], False, 0, marks=pytest.mark.exhaustive),
         (["work", "builtins:print", "-j1"], True, 141),
     ],
 )

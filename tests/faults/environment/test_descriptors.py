@@ -138,6 +138,7 @@ send(intact(files))
     assert run(PRELUDE + script, spool) == ["/dev/null /dev/null /dev/null", "True"]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("forks", [0, 2])
 @pytest.mark.parametrize(("kind", "library"), [("Sqlite", "sqlite3"), ("Lmdb", "lmdb")])
 def test_store_queue_survives_daemonization(

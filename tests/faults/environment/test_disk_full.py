@@ -71,6 +71,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 policy = pytest.mark.parametrize("durability", ["none", "interval", "group", "sync"])
 
 
+@pytest.mark.each_value
 @policy
 def test_full_disk_rejects_puts_allows_acks_and_recovers(disk: Path, durability: str) -> None:
     path = disk / "spool"
@@ -243,6 +244,7 @@ OPENS: dict[str, tuple[str, bool]] = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("case", OPENS)
 def test_opening_on_a_full_disk_loses_nothing(
     disk: Path, case: str, monkeypatch: pytest.MonkeyPatch
@@ -483,6 +485,7 @@ def test_doctor_reports_a_put_that_is_too_large_for_the_disk(disk: Path) -> None
     mpqueue.destroy(disk / "spool")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("command", ["logd", "get"])
 def test_an_undecodable_item_stays_queued_without_blocking_others(
     disk: Path, tmp_path: Path, command: str

@@ -74,6 +74,7 @@ def test_sigbus_from_kill_is_reported_once_and_terminates_the_process(
     assert reports(done) == 1, done.stderr
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("order", ["between", "after"])
 @pytest.mark.parametrize("thread", [False, True])
 def test_truncated_segment_raises_an_exception(tmp_path: Path, order: str, thread: bool) -> None:

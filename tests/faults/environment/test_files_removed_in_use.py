@@ -33,6 +33,7 @@ def kind(action):
 # ---- Deleted or replaced files
 
 
+@pytest.mark.each_value
 @policy
 @pytest.mark.parametrize("how", ["directory", "meta", "replaced"])
 def test_deleted_queue_raises_queue_removed(tmp_path: Path, durability: str, how: str) -> None:

@@ -51,6 +51,7 @@ def _export(path: Path) -> None:
         list(view.items())
 
 
+@pytest.mark.each_value
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["meta", "control", "cursor", "keys"])

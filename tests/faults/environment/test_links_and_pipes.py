@@ -53,6 +53,7 @@ def _use(path: Path) -> None:
         q.put(b"more", key="more")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("boot", ["this", *exhaustive("another")])
 @pytest.mark.parametrize("replacement", REPLACEMENTS)
 @pytest.mark.parametrize("name", NAMES)

@@ -78,6 +78,7 @@ def _take_all(path: Path) -> tuple[set[int], int, mpqueue.Stats]:
     return got, sum(loss.lost_items for loss in reported), now
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("acked", [100, *exhaustive(0)])
 @pytest.mark.parametrize("how", FAULTS)
@@ -106,6 +107,7 @@ def _take_more(path: Path) -> tuple[list[bytes], int, mpqueue.Stats]:
         return got, sum(loss.lost_items for loss in reported), q.stats()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("control", ["kept", "another boot", "missing"])
 @pytest.mark.parametrize("how", FAULTS)
 def test_losses_counted_by_repair_are_not_reported_again(
@@ -211,6 +213,7 @@ def _corrupt(files: list[Path], how: str) -> None:
         middle.write_bytes(first.read_bytes())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("durability", ["none", *exhaustive("interval", "group")])
 @pytest.mark.parametrize("how", ["cut", "cut inside", "overwritten", "swapped", "doubled"])
 @pytest.mark.parametrize("repaired", [False, True])

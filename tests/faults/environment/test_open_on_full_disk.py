@@ -92,6 +92,7 @@ def test_an_upgrade_ignores_a_control_file_from_an_earlier_boot(path: Path) -> N
     assert deliveries(path) == [(seq, 1) for seq in range(1, 101)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("key_window", [None, 100])
 @pytest.mark.parametrize("case", ["repair", "reboot", "header", "tail", "copied", "lost keys"])
 def test_a_queue_and_its_dead_letters_are_rebuilt_in_place(
@@ -169,6 +170,7 @@ def test_unused_segments_make_space_for_a_lost_control_file(path: Path, size: in
     assert drain(path) == [b"last"]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("spare", [False, True])
 @pytest.mark.parametrize("reboot", [False, True])
 @pytest.mark.parametrize("lost", ["control", "cursor", "meta", "control cursor"])

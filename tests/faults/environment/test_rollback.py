@@ -13,6 +13,7 @@ from conftest import roll_back
 from mpqueue.cli import main
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("newer", [None, "control", "cursor"])
 @pytest.mark.parametrize("acked", [False, True])
 @pytest.mark.parametrize("reboot", [False, True])

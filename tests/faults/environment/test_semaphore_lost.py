@@ -16,6 +16,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from instruments import exhaustive
 from mpqueue._core import semaphore
 from rig import Child, create_queue, drain, run, separate_shm_prefix
 
@@ -147,7 +148,7 @@ SHMS = {
 }
 
 
-@pytest.mark.parametrize("shm", SHMS)
+@pytest.mark.parametrize("shm", [*list(SHMS)[:1], *exhaustive(*list(SHMS)[1:])])
 def test_unusable_dev_shm_warns_once_and_loses_no_items(tmp_path: Path, shm: str) -> None:
     path = tmp_path / "spool"
     prefix = separate_shm_prefix(SHMS[shm])

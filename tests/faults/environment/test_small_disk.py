@@ -13,6 +13,7 @@ import pytest
 
 import forked
 import mpqueue
+from instruments import exhaustive
 from mpqueue._model import layout
 from mpqueue.cli import main
 from mpqueue.cli.commands import doctor
@@ -101,7 +102,9 @@ def test_the_suggested_max_bytes_fits_on_the_disk(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "free", [{"size": 0}, {"size": 1 << 20}, {"inodes": 0}, {"inodes": 3}, {"inodes": 5}], ids=str
+    "free",
+    [{"size": 0}, {"inodes": 0}, *exhaustive({"size": 1 << 20}, {"inodes": 3}, {"inodes": 5})],
+    ids=str,
 )
 def test_an_item_that_cannot_be_dead_lettered(path: Path, free: dict[str, int]) -> None:
     with mpqueue.Queue(path, max_bytes=1 << 20, max_attempts=1) as q, q.consumer() as c:
@@ -118,6 +121,7 @@ def test_an_item_that_cannot_be_dead_lettered(path: Path, free: dict[str, int]) 
     assert "item 1" not in findings(path, "dead")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("acked", [0, 30, 40])
 @pytest.mark.parametrize("lost", [["control"], ["cursor"], ["control", "cursor"]], ids=str)
 def test_the_space_that_opening_needs(path: Path, lost: list[str], acked: int) -> None:

@@ -70,6 +70,7 @@ def drain(q: StoreQueue) -> None:
     assert (acked, len(q), len(q.dead)) == (depth - 1, 0, 1)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("empty", [drain, StoreQueue.purge])
 def test_a_disk_that_the_queue_filled(kind: Any, disk: Path, empty: Any) -> None:
     with opened(kind, disk) as q:
@@ -80,6 +81,7 @@ def test_a_disk_that_the_queue_filled(kind: Any, disk: Path, empty: Any) -> None
         q.put_many([BODY] * 10)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_disk_that_another_program_filled(kind: Any, disk: Path, crash: bool) -> None:
     script = f"""

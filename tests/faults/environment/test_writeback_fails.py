@@ -43,6 +43,7 @@ os.waitpid(pid, 0)
 """
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("durability", ["sync", "group", "interval"])
 def test_failed_writeback_poisons_existing_and_new_handles(

@@ -175,6 +175,7 @@ def test_lost_response_causes_no_duplicates(
     assert bodies(broker, q) == wanted
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("retained", [True, False])
 def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, retained: bool
@@ -209,6 +210,7 @@ def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(broker.url)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("more", [[], [b"3"]], ids=["idle", "busy"])
 def test_rollback_between_batches_is_detected(
     broker: Broker,

@@ -478,7 +478,7 @@ ROUND = st.tuples(
 
 
 @pytest.mark.parametrize(
-    "examples", [8, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
+    "examples", [3, pytest.param(60, marks=[pytest.mark.exhaustive, pytest.mark.timeout(900)])]
 )
 def test_every_item_is_accounted_for(examples: int) -> None:
     @settings(max_examples=examples, phases=[Phase.generate])  # Shrinking takes minutes.
@@ -492,6 +492,7 @@ def test_every_item_is_accounted_for(examples: int) -> None:
     check()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("options", [{}, {"retain": 3600}], ids=["default", "retain"])
 @pytest.mark.parametrize("records", [5, *exhaustive(1000)])
 @pytest.mark.parametrize(

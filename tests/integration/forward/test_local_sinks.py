@@ -79,6 +79,7 @@ def test_file_receives_each_record_once_despite_kills_and_rotation(
     ]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("when", ["stopped", "idle", "busy"])
 @pytest.mark.parametrize("how", ["overwritten", "renamed", "torn", "rotated"])
 def test_lines_that_an_older_copy_of_the_file_lacks_are_resent(
@@ -299,6 +300,7 @@ def test_sink_offset_is_taken_from_the_last_line(
     assert bodies == list("0123" if change == "mark deleted" else "123")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("size", [1, 200_000], ids=["fits in the pipe", "larger than the pipe"])
 @pytest.mark.parametrize("command", ["true", "read -r line"])
 def test_a_command_that_leaves_input_unread_confirms_nothing(
@@ -326,6 +328,7 @@ def test_a_file_that_was_emptied_without_a_copy_requires_a_choice(
     assert "0 resent, 0 lost" in forward_once(url)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("how", ["copytruncate", "compressed", "renamed", "overwritten"])
 @pytest.mark.parametrize("first_line", ["foreign", "torn"])
 def test_a_copy_without_a_complete_line_has_lost_the_items_of_its_file(

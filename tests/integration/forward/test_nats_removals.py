@@ -187,6 +187,7 @@ def test_rollback_of_a_dedicated_work_queue_causes_a_resend(
     assert "2 resent" in forward_once(nats.url)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("at", [b"1", b"5"], ids=["first", "last"])
 @pytest.mark.parametrize("change", ["limit set", "consumer deleted", "consumer replaced"])
 def test_items_that_a_change_of_settings_discards_during_a_batch_are_sent_again(
@@ -399,8 +400,8 @@ FIVE = [b"1", b"2", b"3", b"4", b"5"]
     ("retention", "gone", "resent"),
     [
         ("limits", [3], 3),
-        ("limits", [1], 5),
-        ("limits", [2, 5], 4),
+        pytest.param("limits", [1], 5, marks=pytest.mark.exhaustive),
+        pytest.param("limits", [2, 5], 4, marks=pytest.mark.exhaustive),
         ("workqueue", [4, 5], 2),
     ],
 )
@@ -733,6 +734,7 @@ def test_a_user_who_cannot_identify_the_replicas_is_refused(
         assert "1 sent" in forward_once(url, "--allow-weak")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("gone", [[], [1]], ids=["intact", "corrupt"])
 @pytest.mark.parametrize("cover", ["other sink", "max_age"])
 def test_neither_another_sink_nor_an_accepted_limit_hides_a_loss_at_a_restart(
@@ -757,6 +759,7 @@ def test_neither_another_sink_nor_an_accepted_limit_hides_a_loss_at_a_restart(
     assert stored_bodies(nats) == set(FIVE)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("mode", ["--once", "--check"])
 @pytest.mark.parametrize("limit", [2, 5], ids=["exceeded", "not exceeded"])
 def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_removal(

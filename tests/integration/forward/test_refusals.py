@@ -443,6 +443,7 @@ def test_recreating_the_message_table_causes_a_resend_for_every_queue(
     assert "0 resent" in forward_once(url, "--create")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("choice", "resent"), [("resend", 2), ("skip", 0)])
 @pytest.mark.parametrize("flags", [[], ["--allow-weak"]], ids=["default", "weak"])
 def test_a_replaced_message_table_requires_a_choice(

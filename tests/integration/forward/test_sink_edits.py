@@ -87,9 +87,9 @@ def postgres() -> Iterator[Any]:
     [
         (["+c", "-a", "-c +d"], False, True),
         (["-b +b"], True, False),
-        (["-a", "+a"], True, True),
-        (["+c", "-c +c"], True, True),
-        (["-a -b +b"], True, False),
+        pytest.param(["-a", "+a"], True, True, marks=pytest.mark.exhaustive),
+        pytest.param(["+c", "-c +c"], True, True, marks=pytest.mark.exhaustive),
+        pytest.param(["-a -b +b"], True, False, marks=pytest.mark.exhaustive),
     ],
     ids=["rotated", "restored", "restored in two steps", "added and restored", "two dropped"],
 )

@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, example, given, reject, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from instruments import exhaustive
 from mpqueue import codecs
 
 
@@ -80,40 +81,46 @@ CODECS: dict[str, tuple[Callable[[], codecs.Codec[Any]], st.SearchStrategy[Any]]
 }
 
 
+@pytest.mark.parametrize("examples", [25, *exhaustive(100)])
 @pytest.mark.parametrize("name", CODECS)
-@no_deadline
-@given(data=st.data())
-def test_values_round_trip(name: str, data: st.DataObject) -> None:
-    make, values = CODECS[name]
-    value = data.draw(values)
-    for decoded in round_trip(make(), value):
-        assert decoded == value
-        assert type(decoded) is type(value)
+def test_values_round_trip(name: str, examples: int) -> None:
+    @settings(no_deadline, max_examples=examples)
+    @given(data=st.data())
+    def check(data: st.DataObject) -> None:
+        make, values = CODECS[name]
+        value = data.draw(values)
+        for decoded in round_trip(make(), value):
+            assert decoded == value
+            assert type(decoded) is type(value)
+
+    check()
 
 
-@no_deadline
-@given(array=ARRAYS, order=st.sampled_from("CF"), step=st.sampled_from([1, 2, -1]))
-@example(array=numpy.zeros((3, 0), "<f8"), order="F", step=-1)
-@example(array=numpy.array(7, ">i4"), order="C", step=1)
-def test_arrays_round_trip_read_only_with_dtype_and_shape(
-    array: numpy.ndarray[Any, Any], order: Any, step: int
-) -> None:
-    try:
-        codecs.Numpy().encode(array)
-    except UnicodeEncodeError:  # Field names outside Latin-1 have their own test.
-        reject()
-    array = numpy.asarray(array, order=order)
-    if array.ndim:
-        array = array[::step]
-    for codec in (codecs.Numpy(), codecs.Numpy(array.dtype), codecs.Zstd("numpy")):
-        for decoded in round_trip(codec, array):
-            assert (decoded.dtype, decoded.shape) == (array.dtype, array.shape)
-            assert decoded.tobytes() == array.tobytes()
-            assert not decoded.flags.writeable
-            with pytest.raises(ValueError, match="WRITEABLE"):
-                decoded.flags.writeable = True
-        own = bytearray(codec.encode(array))  # A wrapping codec may pass a writable buffer.
-        assert not codec.decode(own).flags.writeable  # type: ignore[arg-type]
+@pytest.mark.parametrize("examples", [25, *exhaustive(100)])
+def test_arrays_round_trip_read_only_with_dtype_and_shape(examples: int) -> None:
+    @settings(no_deadline, max_examples=examples)
+    @given(array=ARRAYS, order=st.sampled_from("CF"), step=st.sampled_from([1, 2, -1]))
+    @example(array=numpy.zeros((3, 0), "<f8"), order="F", step=-1)
+    @example(array=numpy.array(7, ">i4"), order="C", step=1)
+    def check(array: numpy.ndarray[Any, Any], order: Any, step: int) -> None:
+        try:
+            codecs.Numpy().encode(array)
+        except UnicodeEncodeError:  # Field names outside Latin-1 have their own test.
+            reject()
+        array = numpy.asarray(array, order=order)
+        if array.ndim:
+            array = array[::step]
+        for codec in (codecs.Numpy(), codecs.Numpy(array.dtype), codecs.Zstd("numpy")):
+            for decoded in round_trip(codec, array):
+                assert (decoded.dtype, decoded.shape) == (array.dtype, array.shape)
+                assert decoded.tobytes() == array.tobytes()
+                assert not decoded.flags.writeable
+                with pytest.raises(ValueError, match="WRITEABLE"):
+                    decoded.flags.writeable = True
+            own = bytearray(codec.encode(array))  # A wrapping codec may pass a writable buffer.
+            assert not codec.decode(own).flags.writeable  # type: ignore[arg-type]
+
+    check()
 
 
 def test_arrays_are_stored_as_npy_and_decoded_without_a_copy() -> None:

@@ -68,7 +68,7 @@ def test_queue_is_a_drop_in_replacement_for_joinable_queue(
         )
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", ["fork", "forkserver", *exhaustive("spawn")])
 def test_item_that_a_child_cannot_decode_stays_in_the_queue(
     run_python: RunPython, spool: Path, method: str
 ) -> None:

@@ -15,6 +15,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from instruments import exhaustive
 
 LENGTHS = (0, 16, 16, 16, 100, 512, 513, 2111, 3000)
 
@@ -73,7 +74,7 @@ def _program(q: mpqueue.Queue, seed: int) -> Iterator[object]:
                 yield len(q), len(losses), now.lost_items, now.reserved_bytes, now.backlog_bytes
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, *exhaustive(*range(2, 8))])
 def test_fast_path_matches_the_general_scan(tmp_path: Path, seed: int) -> None:
     seen = []
     for lease in (None, 1e6):

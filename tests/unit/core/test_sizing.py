@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import mpqueue
+from instruments import exhaustive
 from mpqueue import _native
 from mpqueue._model import sizing
 from mpqueue.reader.stats import read_stats
@@ -23,7 +24,7 @@ def _fill(q: mpqueue.Queue, *sizes: int) -> mpqueue.Full:
     return full.value
 
 
-@pytest.mark.parametrize("sizes", [(1000,), (25_000,), (50_000,), (17_000, 50_000)])
+@pytest.mark.parametrize("sizes", [(1000,), (17_000, 50_000), *exhaustive((25_000,), (50_000,))])
 def test_max_bytes_is_reached_before_max_segments(spool: Path, sizes: tuple[int, ...]) -> None:
     with mpqueue.Queue(spool, max_bytes=MIB, segment_size=64 * KIB, durability="none") as q:
         assert _fill(q, *sizes).reason == "bytes"
@@ -102,6 +103,7 @@ def test_an_existing_queue_with_contradictory_limits_still_works(spool: Path) ->
         assert _fill(q, 1000).reason == "bytes"
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("size", [0, 1000, 30_000])
 @pytest.mark.parametrize("limit", [{"capacity": 5}, {"max_bytes": 100_000}, {"max_segments": 4}])
 def test_full_is_exact_for_items_of_one_size(spool: Path, limit: dict[str, int], size: int) -> None:

@@ -62,6 +62,7 @@ def test_breaking_out_of_a_batch_costs_the_rest_no_attempt(opener: Open) -> None
     assert attempts_used(opener) == [0, 0]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("in_block", [False, True])
 @pytest.mark.parametrize("error", SHUTDOWNS + FAILURES, ids=repr)
 def test_only_a_failure_costs_the_current_item_an_attempt(

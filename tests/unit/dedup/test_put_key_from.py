@@ -116,8 +116,8 @@ def test_invalid_key_options_are_rejected(keyed: Path, tmp_path: Path) -> None:
     ("source", "options"),
     [
         ("dead", "--jsonl --key-from key"),
-        ("dead", "--jsonl --key-from headers.order"),
-        ("", "--jsonl --key-from key"),
+        pytest.param("dead", "--jsonl --key-from headers.order", marks=pytest.mark.exhaustive),
+        pytest.param("", "--jsonl --key-from key", marks=pytest.mark.exhaustive),
         ("dead", "--lines --key-from :"),
     ],
 )

@@ -55,6 +55,7 @@ def check_one_loss(path: Path, index: int, part: str = "body") -> None:
     check_rebuild(path, [BODIES[index]], BODIES[:index] + BODIES[index + 1 :], torn=False)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("part", ["body", "header"])
 @pytest.mark.parametrize("index", [0, 5, 9])
 @pytest.mark.parametrize("durability", DURABILITIES)

@@ -65,6 +65,7 @@ def new_body(n: int) -> str:
     return f"new{n}" * (SIZE // 4)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("how", TAKES)
 @pytest.mark.parametrize("views", [False, True])
 def test_body_never_contains_data_from_a_reused_segment(

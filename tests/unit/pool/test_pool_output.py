@@ -21,6 +21,7 @@ import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from instruments import exhaustive
 
 SCRIPT = """
 import atexit, gzip, os, sys, tempfile, zipfile, mpqueue
@@ -70,7 +71,7 @@ def run(directory: Path, *arguments: str) -> str:
     return subprocess.check_output(command, cwd=directory, text=True)
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.parametrize("method", ["fork", "forkserver", *exhaustive("spawn")])
 def test_a_worker_exits_like_a_normal_program(tmp_path: Path, method: str) -> None:
     assert run(tmp_path, method, "a", "b") == "abworker exit\nsupervisor exit\n"
     found = [(tmp_path / name).read_text() for name in ("early", "out", "late")]

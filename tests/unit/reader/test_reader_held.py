@@ -144,6 +144,7 @@ def drain(path: Path) -> tuple[list[int], int]:
         return seqs, queue.stats().lost_items
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("then", ["open", "reboot", "repair"])
 @pytest.mark.parametrize("target", ["file", "header", "mark", "body"])
 def test_destroyed_held_items_are_lost(

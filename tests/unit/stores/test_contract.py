@@ -492,6 +492,7 @@ def test_codec_works_with_the_standard_queue_methods(open_one: Open) -> None:
         q.task_done()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("durability", ["sync", "group", "none"])
 def test_many_threads_lose_nothing_and_keep_their_order(open_one: Open, durability: str) -> None:
     q = open_one(durability=durability, capacity=20)
@@ -651,6 +652,7 @@ def crash_with(q: Any, count: int) -> list[int]:
     return [item.seq for item in batch]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("drain", [False, True])
 @pytest.mark.parametrize(
     ("options", "order"),
@@ -670,6 +672,7 @@ def test_items_that_keep_crashing_the_consumer_go_last(
         assert {item.seq: item.attempts for item in items} == {1: 4, 2: 3, 3: 1, 4: 1}
 
 
+@pytest.mark.each_value
 @pytest.mark.filterwarnings("ignore:.*dropped without ack:RuntimeWarning")
 @pytest.mark.parametrize("ending", ["exception", "close", "drop", "rewind"])
 def test_items_of_a_failed_batch_are_isolated(open_one: Open, ending: str) -> None:
