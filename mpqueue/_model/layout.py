@@ -26,8 +26,6 @@ SEGMENT_MAGIC: Final = 0x314745532D51504D
 ROLL_MAGIC: Final = 0x314C4F522D51504D
 
 BYTE_OPEN: Final = 1 << 61
-BYTE_CONSUMER: Final = (1 << 61) + 1
-BYTE_META: Final = (1 << 61) + 2
 BYTE_MEMBERS: Final = 1 << 62
 INCARNATION_MAX: Final = (1 << 56) - 1
 BYTE_VIEWS: Final = 1 << 61
@@ -85,8 +83,6 @@ GENERATION_BLOCK: Final = 1024
 
 DURABILITY_NAMES: Final = ("none", "interval", "group", "sync")
 STAGE_NAMES: Final = ("", "segment", "cursor", "meta", "directory", "keys")
-BACKOFF_MAX: Final = 16
-MAX_ENCRYPTION_KEYS: Final = 16
 MAX_PREVIOUS_UUIDS: Final = 32
 
 BATCH_MAX: Final = 4096
@@ -100,7 +96,6 @@ RING_EMPTY: Final = 0x00
 RING_PREPARING: Final = 0x0F
 RING_PREPARED: Final = 0x33
 RING_KEPT: Final = 0x55
-HISTOGRAM: Final = 20
 
 ROLE_PRODUCER: Final = 1
 ROLE_CONSUMER: Final = 2

@@ -109,17 +109,13 @@ static PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, si
     return bytes;
 }
 
-static PyObject *item_body_copy(const struct mpq_item *item)
-{
-    return bytes_copy(item, item->body, item->length);
-}
-
 PyObject *item_exporter(struct role *role, const struct mpq_item *item)
 {
     const uint8_t *body;
     /* An empty item may have no segment. */
     struct mpq_segment *segment = item->segment ? mpq_item_view(role->consumer, item, &body) : NULL;
-    return segment ? view_new(role->state, segment, body, item->length) : item_body_copy(item);
+    return segment ? view_new(role->state, segment, body, item->length)
+                   : bytes_copy(item, item->body, item->length);
 }
 
 static PyObject *body_view(struct consumer_object *consumer, const struct mpq_item *item)
@@ -201,7 +197,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     if (body)
         self->body = Py_NewRef(body);
     else
-        self->body = consumer->views && !peeked ? body_view(consumer, item) : item_body_copy(item);
+        self->body = consumer->views && !peeked ? body_view(consumer, item)
+                                                : bytes_copy(item, item->body, item->length);
     bool intact = self->body != NULL;
     if (UNLIKELY(item->ext_length) && intact) {
         self->ext = bytes_copy(item, item->ext, item->ext_length);
@@ -406,16 +403,12 @@ static PyObject *item_get_id(PyObject *object, void *Py_UNUSED(closure))
     struct item_object *self = (struct item_object *)object;
     uint64_t epoch = self->epoch, seq = self->origin_seq;
     const uint8_t *uuid = mpq_item_uuid(self->role->handle->queue, epoch);
-    if (self->ext) {
-        size_t length;
-        const uint8_t *origin =
-            mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
-                               (size_t)PyBytes_Size(self->ext), MPQ_EXT_ORIGIN, &length);
-        if (origin && length >= 32) {
-            uuid = origin;
-            memcpy(&epoch, origin + 16, sizeof epoch);
-            memcpy(&seq, origin + 24, sizeof seq);
-        }
+    size_t length;
+    const uint8_t *origin = item_ext_find(self, MPQ_EXT_ORIGIN, &length);
+    if (origin && length >= 32) {
+        uuid = origin;
+        memcpy(&epoch, origin + 16, sizeof epoch);
+        memcpy(&seq, origin + 24, sizeof seq);
     }
     char text[33];
     uuid_text(uuid, text);
@@ -453,10 +446,7 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
     struct item_object *self = (struct item_object *)object;
     item_start(self, false);
     size_t length;
-    const uint8_t *key =
-        self->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(self->ext),
-                                       (size_t)PyBytes_Size(self->ext), MPQ_EXT_KEY, &length)
-                  : NULL;
+    const uint8_t *key = item_ext_find(self, MPQ_EXT_KEY, &length);
     if (!key)
         Py_RETURN_NONE;
     PyObject *cipher = self->role->handle->cipher;

@@ -740,6 +740,15 @@ PyObject *item_exporter(struct role *role, const struct mpq_item *item);
  * false without an exception, and the caller should reserve again. The result is false with an
  * exception if the consumer was closed or the control file was overwritten. */
 bool item_intact(struct role *role, const struct mpq_item *item);
+/* Returns the value of the item's extension entry of the given type, or NULL if it has none. */
+static inline const uint8_t *item_ext_find(const struct item_object *item, uint16_t type,
+                                           size_t *length)
+{
+    return item->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(item->ext),
+                                          (size_t)PyBytes_Size(item->ext), type, length)
+                     : NULL;
+}
+
 /* Releases an item that was reserved but cannot be passed to the application because of an error.
  * No attempt is counted and no warning is issued. */
 void item_unreserve(struct item_object *item);

@@ -58,17 +58,10 @@ int retry_key_refuse(struct state *state, PyObject *key, const char *path)
     return last_key(state, path) == key ? refuse(path, false) : 0;
 }
 
-static const uint8_t *extension_of(const struct item_object *item, uint16_t type, size_t *length)
-{
-    return item->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(item->ext),
-                                          (size_t)PyBytes_Size(item->ext), type, length)
-                     : NULL;
-}
-
 void retry_owner_record(struct item_object *item, bool entering)
 {
     size_t length;
-    if ((item->in_block && !entering) || !extension_of(item, MPQ_EXT_KEY, &length))
+    if ((item->in_block && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
         return;
     item->in_block = entering;
     struct state *state = item->role->state;
@@ -97,7 +90,7 @@ static bool is_original(const struct item_object *item, uint64_t seq)
     if (item->seq == seq || item->origin_seq == seq)
         return true;
     size_t length;
-    const uint8_t *origin = extension_of(item, MPQ_EXT_ORIGIN, &length);
+    const uint8_t *origin = item_ext_find(item, MPQ_EXT_ORIGIN, &length);
     if (!origin || length < 32)
         return false;
     uint64_t epoch, first;

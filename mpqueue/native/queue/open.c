@@ -317,12 +317,9 @@ static mpq_status map_live_control(struct mpq_queue *queue, struct mpq_error *er
                           "%s: a process with an older release of mpqueue has the queue open in "
                           "format 1; stop all such processes, then open the queue to upgrade it",
                           queue->path);
-    else if (head.magic != MPQ_CONTROL_MAGIC || head.version != MPQ_FORMAT_VERSION ||
-             head.identity_hash !=
-                 mpq_xxh64(&head, offsetof(struct mpq_control, identity_hash), 0) ||
+    else if (!mpq_control_has_identity(&head, MPQ_FORMAT_VERSION, queue->uuid) ||
              head.total_bytes != mpq_control_bytes(&queue->initial_options) ||
-             head.total_bytes > (uint64_t)now.st_size || memcmp(head.uuid, queue->uuid, 16) != 0 ||
-             head.ring_entries != MPQ_RING)
+             head.total_bytes > (uint64_t)now.st_size || head.ring_entries != MPQ_RING)
         status = mpq_fail(error, MPQ_FORMAT,
                           "%s: the control file is corrupt or in use by another version of "
                           "mpqueue; close the queue in every process, then try again",

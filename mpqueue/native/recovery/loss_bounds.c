@@ -34,10 +34,8 @@ static bool consumer_record_is_valid(const struct mpq_consumer_record *half)
 
 static bool matches_meta(const struct mpq_control *head, const struct mpq_meta_slot *meta)
 {
-    return head->magic == MPQ_CONTROL_MAGIC && head->version == MPQ_FORMAT_VERSION &&
-           head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
-           memcmp(head->uuid, meta->uuid, 16) == 0 && head->epoch == meta->epoch &&
-           !mpq_meta_is_unopened_backup(meta);
+    return mpq_control_has_identity(head, MPQ_FORMAT_VERSION, meta->uuid) &&
+           head->epoch == meta->epoch && !mpq_meta_is_unopened_backup(meta);
 }
 
 /* Fills in `bounds` from the tail and the consumer record of the previous control file. Both are

@@ -49,11 +49,9 @@ static bool identity_matches(const struct mpq_queue *queue, const struct mpq_met
                              const struct mpq_control *head, uint64_t file_bytes,
                              const char *boot_id)
 {
-    return head->magic == MPQ_CONTROL_MAGIC && head->version == MPQ_FORMAT_VERSION &&
-           head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
-           memcmp(head->uuid, meta->uuid, 16) == 0 && head->meta_inode == queue->meta_inode &&
-           head->meta_device == queue->meta_device && meta->inode == queue->meta_inode &&
-           meta->device == queue->meta_device &&
+    return mpq_control_has_identity(head, MPQ_FORMAT_VERSION, meta->uuid) &&
+           head->meta_inode == queue->meta_inode && head->meta_device == queue->meta_device &&
+           meta->inode == queue->meta_inode && meta->device == queue->meta_device &&
            strncmp(head->boot_id, boot_id, sizeof head->boot_id) == 0 &&
            head->total_bytes == mpq_control_bytes(&meta->options) &&
            head->total_bytes <= file_bytes && head->ring_entries == MPQ_RING &&

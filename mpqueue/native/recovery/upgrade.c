@@ -43,9 +43,7 @@ static const struct mpq_consumer_record *current_record(const struct mpq_rebuild
     const struct mpq_consumer_record *record =
         &old->consumer_record[mpq_load(old->consumer_select) & 1];
     const bool current =
-        old->magic == MPQ_CONTROL_MAGIC && old->version == 1 &&
-        old->identity_hash == mpq_xxh64(old, offsetof(struct mpq_control, identity_hash), 0) &&
-        memcmp(old->uuid, new->uuid, 16) == 0 && old->meta_inode == new->meta_inode &&
+        mpq_control_has_identity(old, 1, new->uuid) && old->meta_inode == new->meta_inode &&
         old->meta_device == new->meta_device && old->epoch == slot->epoch &&
         strncmp(old->boot_id, boot_id, sizeof old->boot_id) == 0 && bytes >= new->total_bytes &&
         mpq_consumer_record_is_valid(old) && mpq_load(record->window_start) >= slot->window_start &&

@@ -118,6 +118,13 @@ static void init_header(struct mpq_queue *queue, const struct mpq_meta_slot *met
     mpq_config_store(head, options);
 }
 
+bool mpq_control_has_identity(const struct mpq_control *head, uint32_t version, const uint8_t *uuid)
+{
+    return head->magic == MPQ_CONTROL_MAGIC && head->version == version &&
+           head->identity_hash == mpq_xxh64(head, offsetof(struct mpq_control, identity_hash), 0) &&
+           memcmp(head->uuid, uuid, 16) == 0;
+}
+
 /* Creates and allocates control-new. Sets *fd to -1 if the file was not created. */
 static mpq_status create_temporary(struct mpq_queue *queue, uint64_t bytes, int *fd,
                                    struct mpq_error *error)

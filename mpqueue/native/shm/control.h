@@ -63,6 +63,10 @@ uint64_t mpq_tail_position(const struct mpq_control *control);
  * overwritten. */
 bool mpq_tail_read_verified(const struct mpq_control *control, struct mpq_tail_snapshot *now);
 
+/* Returns true if `head` is the intact header of a control file with this format and queue UUID. */
+bool mpq_control_has_identity(const struct mpq_control *head, uint32_t version,
+                              const uint8_t *uuid);
+
 /* Fails if the control file was truncated, or if its magic number or identity_hash has changed
  * since the file was mapped. */
 mpq_status mpq_check_control_identity(struct mpq_queue *queue, struct mpq_error *error);
