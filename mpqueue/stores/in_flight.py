@@ -19,7 +19,6 @@ from typing import Any, Generic, NoReturn
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._native import watch_interrupts
 from mpqueue.exceptions import Closed, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
@@ -42,7 +41,6 @@ class InFlight(Generic[T]):
 
     def __init__(self, queue: stores.StoreQueue[T]) -> None:
         """Do not call this directly. Use `StoreQueue.consumer()`."""
-        watch_interrupts()
         self.queue: stores.StoreQueue[T] = queue
         self.closed = False
         self._pid = os.getpid()

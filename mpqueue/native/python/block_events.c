@@ -19,7 +19,7 @@ static int task_cancellations(struct state *state)
     PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
     PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
     const long result = count ? PyLong_AsLong(count) : 0;
-    PyErr_Clear(); /* Ignore errors, which occur if the caller is not in an asyncio task. */
+    error_ignore(); /* An error occurs if the caller is not in an asyncio task. */
     Py_XDECREF(count);
     Py_XDECREF(task);
     Py_XDECREF(asyncio);
@@ -28,6 +28,7 @@ static int task_cancellations(struct state *state)
 
 struct block_events block_events(struct state *state)
 {
+    interrupts_keep_watching();
     return (struct block_events){task_cancellations(state), interrupts_count(), puts_started};
 }
 

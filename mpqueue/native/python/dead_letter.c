@@ -51,13 +51,14 @@ PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
     PyObject *name = PyObject_GetAttrString(type, "__name__");
     const bool quote = name && value && may_quote(role);
     PyObject *text = quote ? PyUnicode_FromFormat("%S: %S", name, value) : NULL;
-    if (!text && name && (PyErr_Clear(), true)) /* the exception's __str__ may have raised */
+    if (!text && name && (error_ignore(), true)) /* the exception's __str__ may have raised */
         text = Py_NewRef(name);
     Py_ssize_t length;
     if (text)
         (void)reason_encode(role, text, &kept, &length);
     Py_XDECREF(text);
     Py_XDECREF(name);
+    error_ignore();
     PyErr_Restore(old_type, old_value, old_traceback);
     return kept;
 }

@@ -1,6 +1,8 @@
 /* error.c - Convert core statuses to Python exceptions.
  *
- * I1. MPQ_INTERRUPTED never replaces the exception that a signal handler raised. */
+ * I1. MPQ_INTERRUPTED never replaces the exception that a signal handler raised.
+ * I2. Any Python code can run a signal handler. A caller that ignores the errors of such code must
+ *     use error_ignore() instead of PyErr_Clear(), or it could discard Ctrl-C. */
 #include "python/module.h"
 
 #include <stdarg.h>
@@ -81,6 +83,27 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
     if (status == MPQ_CLOSED || status == MPQ_FORKED)
         return raise(error_named(state, "ConsumerGone", status, error));
     return error_raise(state, status, error);
+}
+
+static int raise_deferred(void *error)
+{
+    PyErr_SetObject((PyObject *)Py_TYPE((PyObject *)error), error);
+    Py_DECREF((PyObject *)error);
+    return -1;
+}
+
+void error_ignore(void)
+{
+    if (LIKELY(!PyErr_Occurred()))
+        return;
+    const bool stops = !PyErr_ExceptionMatches(PyExc_Exception) && is_main_thread();
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    if (!stops || Py_AddPendingCall(raise_deferred, value) < 0)
+        Py_XDECREF(value);
+    Py_XDECREF(type);
+    Py_XDECREF(traceback);
 }
 
 PyObject *raise_with_accepted(uint64_t accepted)

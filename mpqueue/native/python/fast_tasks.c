@@ -54,7 +54,7 @@ bool may_run_loop(struct state *state)
         PyObject *found = asyncio ? PyObject_GetAttrString(asyncio, "_get_running_loop") : NULL;
         Py_XDECREF(asyncio);
         if (!found) {
-            PyErr_Clear();
+            error_ignore();
             return true;
         }
         field_replace(&state->running_loop, found);
@@ -62,7 +62,7 @@ bool may_run_loop(struct state *state)
     PyObject *loop = PyObject_CallNoArgs(state->running_loop);
     const bool running = loop != Py_None;
     if (!loop)
-        PyErr_Clear();
+        error_ignore();
     Py_XDECREF(loop);
     return running;
 }
@@ -183,6 +183,7 @@ static PyObject *fast_get(PyObject *object, PyObject *const *args, Py_ssize_t na
                           PyObject *kwnames)
 {
     struct queue_object *queue = (struct queue_object *)object;
+    interrupts_keep_watching();
     struct tasks_object *tasks = (struct tasks_object *)Py_XNewRef(queue->tasks);
     PyObject *value = NULL;
     if (tasks && tasks->consumer && !is_handling_exception() &&

@@ -5,15 +5,19 @@
  * cause one. It puts its own handler in front of Python's for both signals.
  *
  * I1. A signal is counted only if its Python handler always raises. Any other signal only sets
- *     `signaled`. A call to signal.signal() removes the handlers of this file.
- * I2. Every signal is passed on, so the application behaves as it would without this file. */
+ *     `signaled`.
+ * I2. Every signal is passed on, so the application behaves as it would without this file.
+ * I3. signal.signal() removes the handlers of this file, and asyncio.run() calls it. The handlers
+ *     are therefore installed again when the work on an item begins. */
 #include "python/module.h"
 
 #include <signal.h>
 #include <stdatomic.h>
+#include <time.h>
 
 static atomic_uint received;
 static atomic_bool signaled;
+static atomic_llong watched_at;
 static void (*_Atomic python_handler)(int);
 
 static void note_signal(int number)
@@ -28,56 +32,66 @@ static void count_signal(int number)
     python_handler(number);
 }
 
-static void watch(int number, bool raises)
+/* Returns whether Python's own C handler, which is the same for all signals, is installed.
+ *
+ * Another library's handler may itself pass the signal on to this file, so wrapping that handler
+ * could cause infinite recursion. */
+static bool may_wrap(int number, struct sigaction *action)
 {
-    struct sigaction action;
-    if (sigaction(number, NULL, &action) != 0 || (action.sa_flags & SA_SIGINFO) != 0 ||
-        action.sa_handler == SIG_DFL || action.sa_handler == SIG_IGN)
-        return;
-    /* Install a handler only in front of Python's own C handler, which is the same for all signals.
-     * Another library's handler may itself pass the signal on to this file, so wrapping that
-     * handler could cause infinite recursion. */
-    if (!python_handler)
-        python_handler = action.sa_handler;
-    if (action.sa_handler == python_handler) {
-        action.sa_handler = raises ? count_signal : note_signal;
-        (void)sigaction(number, &action, NULL);
-    }
+    return sigaction(number, NULL, action) == 0 && (action->sa_flags & SA_SIGINFO) == 0 &&
+           action->sa_handler != SIG_DFL && action->sa_handler != SIG_IGN &&
+           (!python_handler || action->sa_handler == python_handler);
 }
 
-static bool always_raises(PyObject *handler)
+static void watch(int number)
 {
-    PyObject *module = PyImport_ImportModule("mpqueue._util.control_flow");
-    PyObject *result = module ? PyObject_CallMethod(module, "always_raises", "(O)", handler) : NULL;
-    const bool raises = result == Py_True;
-    Py_XDECREF(result);
+    struct sigaction action;
+    if (!may_wrap(number, &action))
+        return;
+    PyObject *module = PyImport_ImportModule("mpqueue._util.signals");
+    PyObject *raises = module ? PyObject_CallMethod(module, "handler_raises", "i", number) : NULL;
+    error_ignore();
+    /* Check again, because other threads and signal handlers may have run during that call. */
+    if (raises && raises != Py_None && may_wrap(number, &action)) {
+        python_handler = action.sa_handler;
+        action.sa_handler = raises == Py_True ? count_signal : note_signal;
+        (void)sigaction(number, &action, NULL);
+    }
+    Py_XDECREF(raises);
     Py_XDECREF(module);
-    return raises;
+}
+
+static long long clock_tick(void)
+{
+    struct timespec now;
+    (void)clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
+    return now.tv_sec * 1000000000LL + now.tv_nsec;
 }
 
 void interrupts_watch(void)
 {
-    static const int numbers[] = {SIGINT, SIGTERM};
-    /* Import `_signal`, because the `signal` module is much slower to import. */
-    PyObject *module = PyImport_ImportModule("_signal");
-    PyObject *raising = module ? PyObject_GetAttrString(module, "default_int_handler") : NULL;
-    for (size_t i = 0; raising && !PyErr_Occurred() && i < sizeof numbers / sizeof *numbers; i++) {
-        PyObject *handler = PyObject_CallMethod(module, "getsignal", "i", numbers[i]);
-        if (handler && PyCallable_Check(handler))
-            watch(numbers[i], handler == raising || always_raises(handler));
-        Py_XDECREF(handler);
-    }
-    PyErr_Clear();
-    Py_XDECREF(raising);
-    Py_XDECREF(module);
+    atomic_store_explicit(&watched_at, clock_tick(), memory_order_relaxed);
+    watch(SIGINT);
+    watch(SIGTERM);
+}
+
+void interrupts_keep_watching(void)
+{
+    /* The two system calls would cost more than a delivery, so make them once per clock tick. */
+    if (UNLIKELY(clock_tick() != atomic_load_explicit(&watched_at, memory_order_relaxed)))
+        interrupts_watch();
+}
+
+bool is_main_thread(void)
+{
+    /* On Linux, the ID of the main thread is the process ID. */
+    return (pid_t)PyThread_get_thread_native_id() == current_pid();
 }
 
 unsigned interrupts_count(void)
 {
     const unsigned count = atomic_load_explicit(&received, memory_order_relaxed);
-    /* On Linux, the ID of the main thread is the process ID. */
-    return LIKELY(count == 0) || (pid_t)PyThread_get_thread_native_id() == current_pid() ? count
-                                                                                         : 0;
+    return LIKELY(count == 0) || is_main_thread() ? count : 0;
 }
 
 bool cancellation_is_shutdown(void)
@@ -90,13 +104,8 @@ PyObject *module_cancellation_is_shutdown(PyObject *Py_UNUSED(module), PyObject 
     return PyBool_FromLong(cancellation_is_shutdown());
 }
 
-PyObject *module_watch_interrupts(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
-{
-    interrupts_watch();
-    Py_RETURN_NONE;
-}
-
 PyObject *module_interrupts(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
+    interrupts_watch();
     return PyLong_FromUnsignedLong(interrupts_count());
 }

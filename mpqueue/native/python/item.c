@@ -353,7 +353,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         else if (!PyErr_GivenExceptionMatches(kind, PyExc_Exception))
             (void)item_abandon(self, failed ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE);
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
-            PyErr_Clear(); /* propagate the block's exception instead */
+            error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
         Py_RETURN_FALSE;
     }

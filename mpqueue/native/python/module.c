@@ -109,8 +109,6 @@ static PyMethodDef functions[] = {
     {"is_shutdown", module_is_shutdown, METH_O,
      "Return whether an exception indicates an orderly shutdown, as mpqueue.Item defines it.\n"
      "For None, return whether asyncio.run() is stopping in an orderly way."},
-    {"watch_interrupts", module_watch_interrupts, METH_NOARGS,
-     "Start counting SIGINT and SIGTERM, if their handlers always raise an exception."},
     {"cancellation_is_shutdown", module_cancellation_is_shutdown, METH_NOARGS,
      "Return whether asyncio.run() is stopping or the program has handled SIGINT or SIGTERM."},
     {"count_put", module_count_put, METH_NOARGS,
@@ -118,7 +116,8 @@ static PyMethodDef functions[] = {
      "Return the number of such puts so far."},
     {"puts_started", module_puts_started, METH_NOARGS, "Return the number of count_put() calls."},
     {"interrupts", module_interrupts, METH_NOARGS,
-     "Return the number of counted signals in the main thread, and 0 in any other thread."},
+     "Return how often SIGINT or SIGTERM has raised an exception in this thread.\n"
+     "Only signals that arrive after the first call are counted."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,
      "Create a named semaphore with the given mode and the value 0, unless it exists."},
     {"check_semaphore", module_check_semaphore, METH_VARARGS,

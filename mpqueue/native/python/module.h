@@ -346,6 +346,10 @@ PyObject *error_raise_item(struct state *state, mpq_status status, const struct 
 /* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
 void error_raise_decode(PyObject *decoder, PyObject *item);
 
+/* Clears the current exception, if any. In the main thread, an exception that stops the program,
+ * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. */
+void error_ignore(void);
+
 /* Sets the `accepted` attribute of the current exception and returns NULL. */
 PyObject *raise_with_accepted(uint64_t accepted);
 /* Appends the number of accepted items to the error message of a non-atomic put_many. */
@@ -684,8 +688,12 @@ int refuse_uncommitted(unsigned long long before);
 PyObject *module_count_put(PyObject *module, PyObject *ignored);
 PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 
-/* Starts counting the signals that raise an exception (see interrupts.c). Never raises. */
+bool is_main_thread(void);
+/* Starts counting the signals that raise an exception (see interrupts.c). This may run Python code,
+ * but it never raises. */
 void interrupts_watch(void);
+/* Calls interrupts_watch() unless it was called within the last few milliseconds. */
+void interrupts_keep_watching(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */
 unsigned interrupts_count(void);
@@ -693,7 +701,6 @@ unsigned interrupts_count(void);
  * asyncio.run() is stopping, or the program has handled SIGINT or SIGTERM without an exception. */
 bool cancellation_is_shutdown(void);
 PyObject *module_cancellation_is_shutdown(PyObject *module, PyObject *ignored);
-PyObject *module_watch_interrupts(PyObject *module, PyObject *ignored);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 /* Call this function just before closing, so that the close does not use up attempts needlessly.
  *

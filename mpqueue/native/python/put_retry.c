@@ -71,7 +71,7 @@ void retry_owner_record(struct item_object *item, bool entering)
         PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
         PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
         reference = task && task != Py_None ? PyWeakref_NewRef(task, NULL) : NULL;
-        PyErr_Clear();
+        error_ignore();
         Py_XDECREF(task);
         Py_XDECREF(asyncio);
     }

@@ -102,7 +102,7 @@ bool is_shared_failure(PyObject *error)
     PyObject *module = PyImport_ImportModule("mpqueue._util.blame");
     PyObject *result = module ? PyObject_CallMethod(module, "is_shared", "(O)", error) : NULL;
     const bool shared = result == Py_True;
-    PyErr_Clear();
+    error_ignore();
     Py_XDECREF(result);
     Py_XDECREF(module);
     return shared;

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import sqlite3
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -38,6 +39,13 @@ def remaining(consumer: Any) -> list[bytes]:
     return [item.body for item in consumer.drain(ack="on_read")]
 
 
+def next_clock_tick() -> None:
+    """Wait until CLOCK_MONOTONIC_COARSE advances, after which a replaced handler is noticed."""
+    start = time.clock_gettime_ns(6)
+    while time.clock_gettime_ns(6) == start:
+        pass
+
+
 def raise_exit(number: int, _: object) -> None:
     raise SystemExit(128 + number)
 
@@ -65,6 +73,21 @@ def test_a_with_block_releases_the_interrupted_item(q: Any, number: int, handler
             item.ack()
     finally:
         signal.signal(number, previous)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_handler_may_be_installed_after_the_consumer_opens(q: Any, number: int) -> None:
+    with q.consumer() as consumer:
+        asyncio.run(asyncio.sleep(0))  # This also replaces the SIGINT handler.
+        previous = signal.signal(number, raise_exit)
+        try:
+            next_clock_tick()
+            for item in consumer.drain():
+                with item:
+                    work(item.body, number)
+        finally:
+            signal.signal(number, previous)
+        assert remaining(consumer) == [b"interrupted"]
 
 
 def test_a_batch_block_releases_its_items(spool: Path) -> None:

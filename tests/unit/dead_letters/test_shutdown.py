@@ -107,7 +107,7 @@ def test_buffer_block(open_queue: OpenQueue, error: type[BaseException], used: i
 def test_buffer_outside_a_block(spool: Path, error: type[BaseException], used: int) -> None:
     with pytest.raises(error), mpqueue.Queue(spool, max_attempts=9) as q, q.consumer() as c:
         q.put_many([b"a", b"b", b"c"])
-        batch = c.reserve_buffer(3)
+        batch = c.reserve_buffer(3).__enter__()
         batch.ack(0)
         raise error
     with pytest.raises(mpqueue.ConsumerGone):
