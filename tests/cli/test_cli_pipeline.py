@@ -186,3 +186,21 @@ def test_an_incomplete_item_does_not_block_the_writer(
         threads.submit(write)
         bodies = [entry.body for batch in framing.read_batches(reading, "lines") for entry in batch]
     assert bodies == [b"x" * size, b"last"]
+
+
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_input_that_arrives_in_packets_is_read_completely(kind: str) -> None:
+    if kind == "pipe":
+        reading, writing = os.pipe2(os.O_DIRECT)
+    else:
+        reading, writing = map(socket.socket.detach, socket.socketpair(type=socket.SOCK_SEQPACKET))
+    with open(reading, "rb"), open(writing, "wb", 0) as writer:
+        writer.write(b"one\n")
+        writer.write(b"two\nth")
+        batches = framing.read_batches(reading, "lines")
+        bodies = [entry.body for entry in next(batches)]
+        writer.write(b"ree\nfo")
+        writer.write(b"ur")
+        writer.close()
+        bodies += [entry.body for batch in batches for entry in batch]
+    assert bodies == [b"one", b"two", b"three", b"four"]

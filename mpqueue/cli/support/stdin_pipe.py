@@ -77,7 +77,7 @@ def chunks(
         def remove(data: bytes) -> None:
             # Check that the pipe still starts with the data. Otherwise this would discard input
             # that was never stored.
-            if data and (stream.peek(len(data)) != data or os.read(descriptor, len(data)) != data):
+            if data and (stream.peek(len(data)) != data or stream.take(len(data)) != data):
                 raise UsageError(_SHARED)
 
         jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
@@ -102,7 +102,8 @@ def chunks(
             jobs = jobs or pipe_format.carries_jobs(descriptor)
             pipe_format.check(descriptor, form)
             yield data[len(kept) :]
-            end = max(0, len(data) - incomplete())
+            # A socket may carry messages, and reading part of a message discards the rest.
+            end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             remove(data[:end])
             kept = data[end:]
         if ending and incomplete() and not jobs:
@@ -127,6 +128,9 @@ class _Socket:
     def peek(self, size: int) -> bytes:
         return self._connection.recv(size, self._flags)
 
+    def take(self, size: int) -> bytes:
+        return self._connection.recv(size)
+
     def peek_beyond(self, size: int) -> bytes | None:
         """Return None, because a reader cannot tell whether unread data blocks the sender."""
         return None
@@ -148,7 +152,19 @@ class _Pipe:
         self._writes.register(descriptor, select.EPOLLIN | select.EPOLLET)
 
     def peek(self, size: int) -> bytes:
-        return os.read(self._reading, self._copy(size))
+        return self._read_copy(self._copy(size))
+
+    def take(self, size: int) -> bytes:
+        # In a pipe in packet mode (O_DIRECT), read(2) discards the rest of a packet that it reads
+        # in part. splice(2) leaves the rest in the pipe.
+        return self._read_copy(os.splice(self._descriptor, self._writing, size))
+
+    def _read_copy(self, size: int) -> bytes:
+        parts = []
+        while size:  # In packet mode, each read returns only one packet.
+            parts.append(os.read(self._reading, size))
+            size -= len(parts[-1])
+        return b"".join(parts)
 
     def _copy(self, size: int) -> int:
         while True:
@@ -171,7 +187,7 @@ class _Pipe:
                 linux.resize_pipe(self._writing, capacity)
                 copied = self._copy(CHUNK)
                 full = not self._room.poll(0)
-                data = os.read(self._reading, copied)
+                data = self._read_copy(copied)
                 if copied != size or (ended and not full):
                     return data
                 if not full:
