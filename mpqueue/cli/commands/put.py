@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import os
 import sys
 from collections.abc import Sequence
@@ -100,17 +101,18 @@ class _BatchWriter:
 
         With --header, every entry is put on its own.
         """
-        plain: list[framing.Entry] = []
-        for entry in entries:
-            framing.check_codec(entry.codec, self._codec)
-            if entry.headers is None and not self._headers and entry.delay() is None:
-                plain.append(entry)
+        for (codec, plain), group in itertools.groupby(entries, self._kind):
+            framing.check_codec(codec, self._codec)
+            if plain:
+                self._put_plain(list(group))
                 continue
-            self._put_plain(plain)
-            plain = []
-            headers = {**self._headers, **(entry.headers or {})}
-            self._put_one(entry, headers or None, self._block)
-        self._put_plain(plain)
+            for entry in group:
+                headers = {**self._headers, **(entry.headers or {})}
+                self._put_one(entry, headers or None, self._block)
+
+    def _kind(self, entry: framing.Entry) -> tuple[str | None, bool]:
+        """Return the entry's codec, and whether the entry can be part of a batch."""
+        return entry.codec, entry.headers is None and not self._headers and entry.delay() is None
 
     def _put_batch(self, entries: list[framing.Entry]) -> list[Sequence[int]]:
         bodies = [entry.body for entry in entries]
@@ -135,6 +137,13 @@ class _BatchWriter:
             except BaseException as error:
                 accepted = getattr(error, "accepted", 0)
                 self.accepted += accepted
+                if isinstance(error, ValueError) and accepted < len(entries):
+                    # One invalid item fails the whole batch. Bisect the batch, so that the items
+                    # before that one are put.
+                    middle = (accepted + len(entries)) // 2
+                    self._put_plain(entries[accepted:middle])
+                    self._put_plain(entries[middle:])
+                    return
                 if not isinstance(error, Full):
                     raise
                 # The batch did not fit, but some of its items might.

@@ -705,3 +705,22 @@ def test_a_failed_background_flush_is_reported(
     assert (code, unsynced) == (exit_codes.IO_ERROR, [2]), err
     assert os.strerror(errno.EIO) in err
     assert "2 items were put, but they may not be durable" in err
+
+
+@pytest.mark.parametrize(
+    ("options", "refused"),
+    [
+        ([], {"body": "x" * 2000}),
+        (["--key-from", "body"], {"body": "x" * 1020}),
+        ([], {"body": "1", "codec": "json"}),
+    ],
+)
+def test_put_stores_the_items_before_a_refused_one(
+    run: Run, spool: Path, options: list[str], refused: dict[str, str]
+) -> None:
+    mpqueue.Queue(spool, max_item=1000, key_window=8).close()
+    lines = [{"body": "a"}, {"body": "b"}, {"body": "c"}, refused, {"body": "d"}]
+    data = "".join(json.dumps(line) + "\n" for line in lines).encode()
+    code, out, stderr = run("put", spool, "--jsonl", "--print-seq", *options, stdin=data)
+    assert (code != 0, out, "3 items were put" in stderr) == (True, b"1\n2\n3\n", True), stderr
+    assert [row[0] for row in drained(spool)] == [b"a", b"b", b"c"]
