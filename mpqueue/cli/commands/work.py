@@ -21,7 +21,6 @@ from mpqueue.cli.support import (
     output,
     progress_bar,
     supervision,
-    watchdog,
 )
 from mpqueue.codecs import Aes, registry
 
@@ -95,10 +94,7 @@ def run(args: argparse.Namespace) -> int:
     corruption or an undecodable item take precedence over 9.
     """
     sys.path.insert(0, os.getcwd())
-    if sys.__stdout__ is None:
-        # stdout is closed, so Python would silently discard what a job prints. Replace stdout with
-        # a broken pipe, so that such a job fails and its item stays queued.
-        watchdog.break_pipe(watchdog.STDOUT)
+    supervision.break_unwritable_stdout()
     with _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 

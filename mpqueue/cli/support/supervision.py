@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import errno
+import fcntl
 import os
 
 from mpqueue._pool.monitor import Monitor, OutputRelay
@@ -13,7 +14,7 @@ from mpqueue._pool.summary import Summary
 from mpqueue.cli.support import arguments, output, stdout_pipe
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.stdout_relay import StdoutRelay
-from mpqueue.cli.support.watchdog import watchdog
+from mpqueue.cli.support.watchdog import STDOUT, break_pipe, watchdog
 
 
 def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str | None) -> None:
@@ -51,6 +52,21 @@ def add_options(parser: argparse.ArgumentParser, *, on_timeout: str, grace: str 
         help="exit when no item is ready, in flight or delayed",
     )
     arguments.add_wait(parser)
+
+
+def break_unwritable_stdout() -> None:
+    """Replace stdout with a broken pipe if it was closed or is not open for writing.
+
+    A job that prints would otherwise fail, or lose its output. With a pipe, the supervisor collects
+    the output, fails to deliver it, and stops without counting an attempt against the item.
+    """
+    # At startup, a closed stdout is replaced with a read-only descriptor.
+    if fcntl.fcntl(STDOUT, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+        break_pipe(STDOUT)
+        output.report(
+            "stdout is not open for writing, so the first job that prints will stop this command; "
+            "redirect stdout to /dev/null to discard the output"
+        )
 
 
 class _FileOutput(OutputRelay):

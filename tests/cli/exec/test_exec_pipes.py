@@ -155,3 +155,13 @@ def test_a_worker_does_not_write_to_a_reused_descriptor(rig: Rig, tmp_path: Path
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, check=False)
     assert b"the application closed descriptor" in done.stderr
     assert ((tmp_path / "data").read_bytes(), len(rig.q.dead)) == (b"", 1)
+
+
+@pytest.mark.parametrize("redirection", [">&-", "1</dev/null"])
+def test_an_unwritable_stdout_keeps_the_items_with_output_queued(
+    rig: Rig, redirection: str
+) -> None:
+    rig.q.put_many([b"", b"output", b"more"])
+    argv = [*EXEC, rig.q.path, "--until-empty", "--max-attempts=1", "--", "cat"]
+    done = subprocess.run(["sh", "-c", f'exec "$@" {redirection}', "sh", *argv], check=False)
+    assert (done.returncode, len(rig.q), rig.dead_letters()) == (141, 2, [])

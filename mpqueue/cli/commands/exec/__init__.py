@@ -75,6 +75,7 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
+    supervision.break_unwritable_stdout()
     monitor = RelayMonitor()
     with (
         contextlib.closing(monitor.relay),
