@@ -142,7 +142,7 @@ def test_formats_round_trip(body: bytes, form: str) -> None:
         pytest.skip("the format cannot hold it")
     out = io.BytesIO()
     for _ in range(3):
-        out.write(framing.encoder(form, "u")(ITEM, body))
+        out.write(framing.encoder(form, lambda _: "")(ITEM, body))
     entries = read(out.getvalue(), form)
     assert [entry.body for entry in entries] == [body] * 3
     assert all(entry.headers == ({"k": "v"} if form == "jsonl" else None) for entry in entries)

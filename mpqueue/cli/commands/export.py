@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
                 "the items as plaintext; use --frame full, or pass --allow-plaintext"
             )
         decryptor = key_file.reader(view, args.key_file)
-        encode = export_format.encoder(args.format, view.meta.uuid, codec)
+        encode = export_format.encoder(args.format, framing.locator(view.meta), codec)
         # u32 frames have no field for the codec. If stdout is a pipe, pass the codec's name to a
         # `put` or `import` at the other end by other means (see `pipe_format`).
         name, pipe = codec.removesuffix("+aes"), None

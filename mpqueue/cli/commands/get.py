@@ -24,6 +24,7 @@ from mpqueue.cli.support import (
     output,
     pipe_format,
     progress_bar,
+    queues,
     stdout_pipe,
 )
 from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
@@ -139,7 +140,8 @@ class _ItemWriter:
         self._durable = consumer.queue.options.durability != "none"
         self._leased = consumer.queue.options.lease_timeout is not None
         fields = key_file.codec_field(consumer.queue.options.codec)
-        self._encode = framing.encoder(form, consumer.queue.uuid, **fields)
+        locate = framing.locator(queues.meta(consumer.queue.path))
+        self._encode = framing.encoder(form, locate, **fields)
         self._reader = stdout_pipe.Reader()
         self._reader.announce(form)
         if self._reader.is_pipe and fields:

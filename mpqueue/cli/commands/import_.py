@@ -158,7 +158,7 @@ class _Importer:
     """Puts batches of imported items, skipping items imported earlier.
 
     An exported item is skipped if an item with the same ID, body, headers, enqueue time and
-    location (see `framing.location_of`) was imported before. The item's deduplication key is not
+    location (see `framing.locator`) was imported before. The item's deduplication key is not
     used for this test, because unrelated items may share a key. The exception is an item without an
     ID, which is skipped if its key was seen before. Repeats are detected only within the queue's
     `key_window`.
@@ -187,7 +187,7 @@ class _Importer:
         self.done = 0
         self._put = 0
         self._waited = self._exceeded = False
-        self._uuid = bytes.fromhex(queue.uuid)
+        self._uuids = tuple(uuid.encode() for uuid in queues.uuids(queues.meta(queue.path)))
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
@@ -225,11 +225,11 @@ class _Importer:
         if not self._window or self._queue._encode is not None:
             yield from entries
             return
-        claim, uuid, window = self._queue._claim, self._uuid.hex().encode(), self._window
+        claim, own, window = self._queue._claim, self._uuids, self._window
         codecs = (self._codec, None)
         for entry in entries:
             body, headers, key, _, metadata, codec, location, _, identity = entry
-            if key or location or not identity or identity[:32] == uuid or codec not in codecs:
+            if key or location or not identity or identity[:32] in own or codec not in codecs:
                 yield entry
                 continue
             identity = _identity(
@@ -291,7 +291,7 @@ class _Importer:
         )
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
-        if entry.location or entry.metadata.origin.startswith(self._uuid):
+        if entry.location or entry.id.startswith(self._uuids):
             # The item may have passed through this queue before, in which case the queue may still
             # remember its deduplication key. Add a prefix to the key, so that the item is not
             # mistaken for a duplicate.
@@ -430,7 +430,7 @@ class _Importer:
             self._warn_not_deduplicated(
                 f"the input has more items than key_window ({self._window})"
             )
-        if entry.metadata is not None and entry.metadata.origin.startswith(self._uuid):
+        if entry.id.startswith(self._uuids):
             self._warn("some items originated in this queue; unacked ones may now be queued twice")
 
     def _warn_not_deduplicated(self, cause: str) -> None:

@@ -40,7 +40,7 @@ def run(args: argparse.Namespace) -> int:
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
         marker = key_file.json_marker(view, decryptor)
-        encode = framing.encoder("jsonl", view.meta.uuid)
+        encode = framing.encoder("jsonl", framing.locator(view.meta))
         for stored in islice(view.items(args.start), args.count):
             shown += 1
             try:

@@ -248,11 +248,10 @@ def run(args: argparse.Namespace) -> int:
 
 def _own_uuids(queue: mpqueue.Queue) -> tuple[str, ...]:
     """Return the UUIDs of the queue and, if it exists, its dead-letter queue."""
-    from mpqueue.reader.files import read_meta
-
+    own = queues.uuids(queues.meta(queue.path))
     with contextlib.suppress(NotAQueue):
-        return queue.uuid, read_meta(Path(queue.path, "dead"))[0].uuid
-    return (queue.uuid,)
+        own += queues.uuids(queues.meta(Path(queue.path, "dead")))
+    return own
 
 
 def _headers(texts: Sequence[str]) -> dict[str, str]:

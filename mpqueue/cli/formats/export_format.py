@@ -46,20 +46,20 @@ _pack_origin = struct.Struct("<24sQ").pack
 _new = tuple.__new__  # This is several times faster than calling a named tuple's class.
 
 
-def encoder(form: str, uuid: str, codec: str) -> framing.Encoder:
-    """Like `framing.encoder`, for the decrypted records of a queue with this UUID and codec."""
+def encoder(form: str, locate: framing.Locator, codec: str) -> framing.Encoder:
+    """Like `framing.encoder`, for the decrypted records of a queue with this codec."""
     if form == "full":
-        return functools.partial(_full_frame, uuid, codec)
-    return framing.encoder(form, uuid, codec=codec)
+        return functools.partial(_full_frame, locate, codec)
+    return framing.encoder(form, locate, codec=codec)
 
 
-def _full_frame(uuid: str, codec: str, record: QueueRecord, body: bytes) -> bytes:
+def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: bytes) -> bytes:
     entries = {
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
         layout.EXT_ENQUEUED: extension.pack_time(_ns(record.enqueued_at)),
     }
-    if location := framing.location_of(record, uuid):
+    if location := locate(record):
         entries[_EXT_LOCATION] = location.encode()
     if record.attempts:
         entries[layout.EXT_ATTEMPTS] = extension.pack_attempts(record.attempts)

@@ -11,14 +11,17 @@ import os
 import struct
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpqueue._model import extension, layout
 from mpqueue._util.json_bytes import text_or_base64
-from mpqueue.cli.support import pipe_format, stdin_pipe
+from mpqueue.cli.support import pipe_format, queues, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
 from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.codecs import registry
+
+if TYPE_CHECKING:
+    from mpqueue.reader.files import Meta
 
 FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
@@ -26,6 +29,7 @@ KEY_MAX = 1024
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
+Locator = Callable[[Any], str]
 
 _quote = json.encoder.encode_basestring
 decode_prefix = json.JSONDecoder().raw_decode
@@ -457,31 +461,42 @@ def headers_problem(headers: Any) -> str:
     return f"headers take more than {HEADERS_MAX:,} bytes" if size > HEADERS_MAX else ""
 
 
-def location_of(item: Any, uuid: str) -> str:
-    """Return an item's queue and sequence number as "UUID:SEQ", or "" if it never moved.
+def locator(meta: Meta) -> Locator:
+    """Return a function that gives an item's location as "UUID:SEQ", or "" if it never moved.
 
-    `uuid` identifies the queue that holds the item. An item keeps its ID when it moves between
+    `meta` describes the queue that holds the item. An item keeps its ID when it moves between
     queues. With the location, `import` can tell an item that is returning from another queue from
     an item whose export is being imported twice.
+
+    A backup does not move items, so the location has the UUID that the queue had when the item
+    arrived. Only a QueueRecord has the epoch that determines this UUID. For a delivered Item, the
+    current UUID is used, which can cause a duplicate but not a loss.
     """
-    name, seq = item.id, item.seq
-    return "" if name.startswith(uuid) and name.endswith(f":{seq}") else f"{uuid}:{seq}"
+    uuids = queues.uuids(meta)
+
+    def locate(item: Any) -> str:
+        name, seq = item.id, item.seq
+        if name.startswith(uuids) and name.endswith(f":{seq}"):
+            return ""
+        return f"{meta.uuid_in(item.epoch) if hasattr(item, 'epoch') else meta.uuid}:{seq}"
+
+    return locate
 
 
-def encoder(form: str, uuid: str, **fields: str) -> Encoder:
-    """Return a function that formats an Item or QueueRecord of the queue `uuid` with a given body.
+def encoder(form: str, locate: Locator, **fields: str) -> Encoder:
+    """Return a function that formats an Item or QueueRecord with a given body.
 
-    `fields` are added to every JSON line.
+    `locate` comes from `locator`. `fields` are added to every JSON line.
     """
     if form == "jsonl":
-        return _json_encoder(uuid, fields)
+        return _json_encoder(locate, fields)
     if form == "u32":
         return lambda _, body: struct.pack("<I", len(body)) + body
     separator = SEPARATORS[form]
     return lambda _, body: body + separator
 
 
-def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
+def _json_encoder(locate: Locator, fields: Mapping[str, str]) -> Encoder:
     """Return a function that formats an item and its body as a line of JSON.
 
     It assembles the text directly, which is several times faster than json.dumps().
@@ -504,7 +519,7 @@ def _json_encoder(uuid: str, fields: Mapping[str, str]) -> Encoder:
             field, text = "body", _quote(body.decode())
         except UnicodeDecodeError:
             field, text = "body_base64", f'"{base64.b64encode(body).decode()}"'
-        if location := location_of(item, uuid):
+        if location := locate(item):
             after = f', "location": "{location}"'
         return (
             f'{{"seq": {item.seq}, "id": "{item.id}", "enqueued_at": {item.enqueued_at!r}, '

@@ -5,15 +5,31 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Mapping
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import mpqueue
 from mpqueue.cli.support import arguments, exit_codes, output
+
+if TYPE_CHECKING:
+    from mpqueue.reader.files import Meta
 
 
 def exists(path: str | os.PathLike[str]) -> bool:
     """Return whether the directory contains a queue."""
     return os.path.exists(os.path.join(path, "meta"))
+
+
+def meta(path: str | os.PathLike[str]) -> Meta:
+    """Read the identity and the options of a queue."""
+    from mpqueue.reader.files import read_meta
+
+    return read_meta(Path(path))[0]
+
+
+def uuids(meta: Meta) -> tuple[str, ...]:
+    """Return the UUID of a queue and, if it is a backup, those of the queues it was copied from."""
+    return meta.uuid, *(uuid for uuid, _ in meta.previous_uuids)
 
 
 def open_raw(path: str) -> mpqueue.Queue:

@@ -94,7 +94,7 @@ def item_fields(path: Path) -> list[tuple[Any, ...]]:
             (
                 (item.id, item.enqueued_at, item.attempts, item.headers, item.body, item.key),
                 item.due_at if (item.due_at or 0) > time.time() else None,
-                json.loads(framing.encoder("jsonl", "")(item, b"")).get("failures"),
+                json.loads(framing.encoder("jsonl", lambda _: "")(item, b"")).get("failures"),
             )
             for item in view.items()
         ]
@@ -724,3 +724,26 @@ def test_put_stores_the_items_before_a_refused_one(
     code, out, stderr = run("put", spool, "--jsonl", "--print-seq", *options, stdin=data)
     assert (code != 0, out, "3 items were put" in stderr) == (True, b"1\n2\n3\n", True), stderr
     assert [row[0] for row in drained(spool)] == [b"a", b"b", b"c"]
+
+
+@FORMATS
+def test_a_backup_and_its_source_export_the_same_items(
+    run: Run, spool: Path, exported: list[bytes], tmp_path: Path, form: list[str]
+) -> None:
+    backup, target = tmp_path / "backup", tmp_path / "target"
+    mpqueue.backup(spool, backup)
+    assert run("import", target, *form, stdin=run("export", backup, *form)[1])[0] == 0
+    mpqueue.Queue(backup).close()  # This gives the backup a new UUID.
+    for source in (backup, spool):
+        stderr = run("import", target, *form, stdin=run("export", source, *form)[1])[2]
+        assert stderr.endswith("0 items were put, 7 already imported\n")
+
+
+def test_an_item_can_return_to_a_restored_backup(run: Run, spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool, key_window=8) as queue:
+        queue.put(b"job", key="order")
+    mpqueue.backup(spool, backup := tmp_path / "backup")
+    data = run("get", backup, "--jsonl")[1]
+    assert run("put", backup, "--jsonl", "--key-from", "key", stdin=data)[0] == 2
+    assert run("import", backup, stdin=data)[0] == 0
+    assert drained(backup) == [(b"job", {}, b"order")]

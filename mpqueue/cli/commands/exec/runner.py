@@ -27,7 +27,7 @@ from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import exit_codes, key_file, output
+from mpqueue.cli.support import exit_codes, key_file, output, queues
 from mpqueue.cli.support.supervision import ServiceMonitor
 from mpqueue.exceptions import CodecError
 
@@ -82,6 +82,7 @@ class Runner(Supervisor):
         self._reaper = reaper
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
+        self._locate = framing.locator(queues.meta(queue.path))
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
 
@@ -208,7 +209,7 @@ class Runner(Supervisor):
         # the decrypted items in an unencrypted queue.
         codec = str(self.queue.options.codec)
         fields = {"codec": codec} if self._args.key_file else key_file.codec_field(codec)
-        encode = framing.encoder(form or "lines", self.queue.uuid, **fields)
+        encode = framing.encoder(form or "lines", self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
     def _could_not_start(self, items: Items, error: OSError) -> None:
