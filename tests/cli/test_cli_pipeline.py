@@ -78,7 +78,7 @@ def test_input_is_not_discarded_if_another_process_reads_the_pipe() -> None:
         ("--null", "put"),
         pytest.param("--frame=u32", "put --null", marks=pytest.mark.exhaustive),
         pytest.param("--lines", "put --file /dev/stdin", marks=pytest.mark.exhaustive),
-        pytest.param("--jsonl", "import --skip 1", marks=pytest.mark.exhaustive),
+        pytest.param("--jsonl", "import --skip 1:unchecked", marks=pytest.mark.exhaustive),
         ("--jsonl", "put --jsonl"),
     ],
 )

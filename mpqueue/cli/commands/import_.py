@@ -6,7 +6,9 @@ import argparse
 import gc
 import itertools
 import json
+import re
 import sys
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
@@ -42,9 +44,18 @@ BATCH = 1000
 
 _POLL_S = 1.0
 
-_REPEATED = (
-    ", so repeating this import would put items twice; resume it with --skip N on the same input"
-)
+_REPEATED = ", so repeating this import would put items twice; if it stops, resume it with --skip"
+_UNCHECKED = "unchecked"
+
+
+def _skip(text: str) -> tuple[int, str]:
+    """Split the value of --skip into a number of items and their checksum."""
+    if found := re.fullmatch(rf"([0-9]{{1,19}}):([0-9a-f]{{8}}|{_UNCHECKED})", text):
+        return int(found[1]), found[2]
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not N:CHECKSUM; pass the value that the interrupted import printed, or "
+        f"N:{_UNCHECKED} to skip N items without checking that they are the imported ones"
+    )
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -61,12 +72,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--table", metavar="NAME", help="table to read if SOURCE has several queues"
     )
-    arguments.add_count(
-        parser,
+    parser.add_argument(
         "--skip",
-        "skip the first N items, to resume an import of exactly the same input",
-        type=arguments.int_range(0, arguments.COUNT_MAX),
-        default=0,
+        metavar="N:CHECKSUM",
+        type=_skip,
+        help="skip the first N items, to resume an interrupted import; pass the value that it "
+        f"printed, or N:{_UNCHECKED} if it was killed",
     )
     parser.add_argument(
         "--allow-plaintext",
@@ -82,6 +93,7 @@ def run(args: argparse.Namespace) -> int:
     if args.table is not None and args.source is None:
         raise exit_codes.UsageError("--table requires --from")
     foreign = None if args.source is None else other_queues.read(args.source, args.table)
+    skip = args.skip or (0, _UNCHECKED)
     defaults: dict[str, Any] = {"key_window": export_format.KEY_WINDOW}
     batches: Iterator[list[framing.Entry]] = iter(())
     if foreign is None:
@@ -100,9 +112,9 @@ def run(args: argparse.Namespace) -> int:
         if foreign is not None:
             batches = _entries(foreign, queue.options.codec)
         else:
-            batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), args.skip)
+            batches = framing.decodable(batches, queue.options.codec, sys.stdin.fileno(), skip[0])
         piped = foreign is None and stdin_pipe.is_stream(sys.stdin.fileno())
-        importer = _Importer(queue, args.skip, args.allow_plaintext, piped, args.stall_timeout)
+        importer = _Importer(queue, skip, args.allow_plaintext, piped, args.stall_timeout)
         # Collect garbage less often, because the entries form no reference cycles.
         thresholds = gc.get_threshold()
         gc.set_threshold(100_000)
@@ -119,10 +131,13 @@ def run(args: argparse.Namespace) -> int:
                 # reports the progress instead.
                 if piped or foreign is not None:
                     progress.report("Importing", importer.done)
+            importer.finish()
         finally:
             gc.set_threshold(*thresholds)
             try:
                 importer.flush()
+                if remedy := importer.how_to_resume():
+                    output.report(remedy)
             finally:
                 output.report(importer.summary())
     return exit_codes.OK
@@ -167,7 +182,7 @@ class _Importer:
     def __init__(
         self,
         queue: mpqueue.Queue[Any],
-        skip: int,
+        skip: tuple[int, str],
         allow_plaintext: bool,
         piped: bool,
         stall_timeout: float | None,
@@ -179,8 +194,11 @@ class _Importer:
         # The _identity() of each stored item that has a deduplication key, loaded on first use.
         self._ids: set[bytes] | None = None
         self._ticket: int | None = None
-        self._to_skip = skip
+        self._skip, self._expected = skip
         self._skipped = 0
+        self._checksum = 0  # The CRC of the first `done` entries.
+        self._last: framing.Entry | None = None  # The last of those entries.
+        self._finished = False
         self._deduplicated = True  # Whether a second run would recognize every item put so far.
         self._piped = piped
         self._stall_timeout = stall_timeout
@@ -192,17 +210,48 @@ class _Importer:
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
         """Put the entries that --skip does not exclude, without flushing them."""
-        first = min(self._to_skip, len(entries))
+        first = min(self._skip - self._skipped, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
             raise exit_codes.UsageError(
                 "--skip cannot be used with this pipe, because `mpqueue get` does not repeat "
                 "imported items, so new items would be skipped. If the input comes from `get`, "
                 "omit --skip; otherwise, redirect it from a file"
             )
-        self._to_skip -= first
         self._skipped += first
         self.done += first
-        for entry in self._put_ordinary(entries[first:]):
+        self._add_to_checksum(entries[:first])
+        if first and self._skipped == self._skip and not self._skip_is_valid():
+            raise exit_codes.UsageError(
+                f"--skip does not match the first {count(self._skip, 'item')} of the input, so no "
+                "item was put. Pass the same input as before or, to resume from a new export, use "
+                "`mpqueue export --from SEQ` without --skip"
+            )
+        before = self.done
+        try:
+            self._put_all(entries[first:])
+        finally:
+            self._add_to_checksum(entries[first : first + self.done - before])
+
+    def finish(self) -> None:
+        """Note the end of the input, and raise UsageError if --skip exceeds it."""
+        if self._skipped < self._skip:
+            raise exit_codes.UsageError(
+                f"--skip excludes {count(self._skip, 'item')}, but the input has only "
+                f"{self._skipped}, so no item was put; pass the same input as before"
+            )
+        self._finished = True
+
+    def _add_to_checksum(self, entries: Sequence[framing.Entry]) -> None:
+        if entries:
+            data = b"\n".join([each.id + each.body for each in entries]) + b"\n"
+            self._checksum = zlib.crc32(data, self._checksum)
+            self._last = entries[-1]
+
+    def _skip_is_valid(self) -> bool:
+        return self._expected in (_UNCHECKED, f"{self._checksum:08x}")
+
+    def _put_all(self, entries: Sequence[framing.Entry]) -> None:
+        for entry in self._put_ordinary(entries):
             framing.check_codec(entry.codec, self._codec, self._allow_plaintext)
             try:
                 key = self._put_one(entry)
@@ -377,12 +426,12 @@ class _Importer:
                 seq, ticket = claim(entry.body, entry.headers, _POLL_S, key, None, metadata)
                 break
             except NoSpace:
-                output.report(f"the disk is full; free some space and {self._how_to_resume(entry)}")
+                output.report("the disk is full; free some space")
                 raise
             except (Full, LockTimeout) as error:
                 self.flush()
                 if cause := stall.cause():
-                    output.report(f"{cause}; {self._how_to_resume(entry)}")
+                    output.report(cause)
                     raise
                 if not self._waited:
                     self._waited = True
@@ -399,20 +448,22 @@ class _Importer:
         if ticket is not None and ticket >= (self._ticket or 0):
             self._ticket = ticket
 
-    def _how_to_resume(self, entry: framing.Entry) -> str:
-        """Return the safest way to continue at `entry`.
+    def how_to_resume(self) -> str | None:
+        """Return the safest way to continue, or None if the import finished or made no progress.
 
         A count is the last resort, because a new export omits the items that were acked meanwhile.
         """
-        by_count = f"resume with --skip {self.done}"
-        if not self._is_repeatable(entry):
+        last = self._last
+        if self._finished or last is None or self.done == self._skipped:
+            return None
+        by_count = f"resume with --skip {self.done}:{self._checksum:08x}"
+        if not self._is_repeatable(last):
             return f"run `mpqueue get` again, or save other input in a file and {by_count}"
         if self._deduplicated and not self._skipped:
             return "run the same command again, which skips the items that were already imported"
-        by_count += " if the input is exactly the same"
-        if entry.codec is None or not entry.id:
+        if last.codec is None or not last.id:
             return by_count
-        seq = (entry.location or entry.id).rpartition(b":")[2].decode()
+        seq = int((last.location or last.id).rpartition(b":")[2]) + 1
         return f"{by_count}, or import the output of `mpqueue export --from {seq}` without --skip"
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
@@ -449,7 +500,7 @@ class _Importer:
         if (known := self.done - self._skipped - put) > 0:
             text += f", {known} already imported"
         if self._skipped:
-            text += f", {self._skipped} skipped by --skip without being checked"
+            text += f", {self._skipped} skipped by --skip"
         return text if self._ticket is None else f"{text}, but they may not be durable"
 
 

@@ -165,6 +165,31 @@ def test_u32_frames_carry_only_bodies(run: Run, spool: Path, exported: list[byte
     )
 
 
+def skip_option(stderr: str) -> list[str]:
+    """Return the --skip option that an interrupted import printed."""
+    (value,) = re.findall(r"resume with --skip (\d+:\w+)", stderr)
+    return ["--skip", value]
+
+
+def test_a_wrong_skip_is_refused(run: Run, spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as source, mpqueue.Queue(tmp_path / "target") as target:
+        source.put_many([b"same"] * 4)
+        lines = run("export", spool)[1].splitlines(keepends=True)
+        skip = skip_option(run("import", target.path, stdin=b"".join(lines[:2]) + b"{broken")[2])
+        for options, given in [
+            (skip, lines[1:]),  # The first item has been acked in the source.
+            (skip, lines[:1]),
+            (["--skip", "3" + skip[1][1:]], lines),
+            (["--skip", "5:unchecked"], lines),
+        ]:
+            code, _, stderr = run("import", target.path, *options, stdin=b"".join(given))
+            assert (code, "no item was put" in stderr, len(target)) == (2, True, 2), stderr
+        with pytest.raises(SystemExit, match="2"):
+            run("import", target.path, "--skip", 2, stdin=b"".join(lines))
+        assert run("import", target.path, "--skip", "2:unchecked", stdin=b"".join(lines))[0] == 0
+    assert item_fields(tmp_path / "target") == item_fields(spool)
+
+
 def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
     mpqueue.Queue(spool).close()  # without key_window
     lines = [json.dumps({"body": str(number)}).encode() for number in range(5)]
@@ -172,9 +197,9 @@ def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
     assert code == 2
     assert "3 items were put" in stderr
     assert "line 4 is not a JSON object" in stderr
-    code, _, stderr = run("import", spool, "--skip", 3, stdin=b"\n".join(lines))
+    code, _, stderr = run("import", spool, *skip_option(stderr), stdin=b"\n".join(lines))
     assert code == 0
-    assert stderr.endswith("2 items were put, 3 skipped by --skip without being checked\n")
+    assert stderr.endswith("2 items were put, 3 skipped by --skip\n")
     assert [row[0] for row in drained(spool)] == [b"0", b"1", b"2", b"3", b"4"]
 
 
@@ -599,12 +624,11 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
     data = b"".join(b'{"body": "%d"}\n' % number for number in range(5))
     with mpqueue.Queue(spool, capacity=2) as queue:
         code, _, stderr = run("import", spool, stdin=data)
-        assert (code, "resume with --skip 2 if the input" in stderr) == (6, True), stderr
+        skip = skip_option(stderr)
+        assert (code, skip[1][:2]) == (6, "2:"), stderr
         with queue.consumer() as consumer:
-            code, _, stderr = run(
-                "import", spool, "--skip", 2, "--stall-timeout", "1ms", stdin=data
-            )
-            assert re.search("removed no item for .*; resume with --skip 2", stderr), stderr
+            code, _, stderr = run("import", spool, *skip, "--stall-timeout", "1ms", stdin=data)
+            assert "removed no item for" in stderr, stderr
             assert code == 6
             bodies, cause = [], stall.Stall.cause
 
@@ -614,7 +638,7 @@ def test_import_into_a_full_queue_fails_unless_a_consumer_frees_space(
                 return result
 
             monkeypatch.setattr(stall.Stall, "cause", take_one)
-            assert run("import", spool, "--skip", 2, stdin=data)[0] == 0
+            assert run("import", spool, *skip, stdin=data)[0] == 0
             assert bodies + [consumer.take().body for _ in range(2)] == [
                 b"0",
                 b"1",
