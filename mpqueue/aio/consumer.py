@@ -23,7 +23,7 @@ from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
 from mpqueue._native import is_shutdown
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
-from mpqueue.aio.throttle import Throttle
+from mpqueue.aio.throttle import RESERVES_PER_ITERATION, Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
 
 T = TypeVar("T", default=bytes)
@@ -266,7 +266,10 @@ class AsyncConsumer(Generic[T]):
             return
         if not self._waiters:
             self._unwatch()
-        while self._waiters:
+        # The descriptor stays readable, so the next iteration of the loop serves the other tasks.
+        for _ in range(RESERVES_PER_ITERATION):
+            if not self._waiters:
+                return
             future, take = next(iter(self._waiters.items()))
             if not future.done():
                 try:

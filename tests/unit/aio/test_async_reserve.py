@@ -395,6 +395,25 @@ def test_nonblocking_reserves_yield_to_other_tasks(open_queue: OpenQueue) -> Non
     asyncio.run(main())
 
 
+def test_idle_tasks_are_woken_over_several_loop_iterations(open_queue: OpenQueue) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+
+            async def work() -> None:
+                (await c.reserve()).ack()
+
+            done = asyncio.gather(*[work() for _ in range(500)])
+            while len(c._waiters) < 500:
+                await asyncio.sleep(0)
+            q.queue.put_many([b""] * 500)
+            while not done.done():
+                before = len(q.queue)
+                await asyncio.sleep(0)
+                assert before - len(q.queue) <= 100
+
+    asyncio.run(main())
+
+
 def test_the_items_per_loop_iteration_do_not_grow_with_the_tasks(open_queue: OpenQueue) -> None:
     async def main() -> None:
         async with AsyncQueue(open_queue(durability="none")) as q, q.consumer() as c:
