@@ -204,7 +204,11 @@ FAMILIES: tuple[Family, ...] = (
         "1 if the filesystem lacks a locking feature that mpqueue needs to reuse segment files.",
     ),
     Family("fault", "gauge", "1 if the queue rejects puts because an internal check failed."),
-    Family("forward_lag_items", "gauge", "Items that the broker has not yet confirmed."),
+    Family(
+        "forward_lag_items",
+        "gauge",
+        "Items that are queued or must be resent to the broker.",
+    ),
     Family("forward_sent_items", "counter", "Items that the broker has confirmed."),
     Family(
         "forward_sink_lost",
@@ -265,7 +269,7 @@ def read(path: StrPath) -> Reading:
     if state is not None and state.sink:
         values.update(forward_sent_items=state.sent, forward_sink_lost=state.lost)
         if stats is not None:
-            values["forward_lag_items"] = stats.depth
+            values["forward_lag_items"] = stats.depth + state.missing
     return Reading(queue, {**values, "up": 1, "live": stats is not None}, None)
 
 

@@ -25,6 +25,7 @@ UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
+_LOSSES = ("lost", "unreported", "missing")
 
 
 class State(NamedTuple):
@@ -55,6 +56,8 @@ class State(NamedTuple):
         size: The length of the journal in bytes.
         events: The queue's `loss_events` counter when a forwarder last reported it on exit, or
             before the first run.
+        missing: An upper bound on the confirmed records that the sink is known to lack, and that
+            have been neither resent nor counted in `lost` yet.
     """
 
     queue: str
@@ -75,21 +78,26 @@ class State(NamedTuple):
     running: int = UNSAVED
     size: int = 0
     events: int = 0
+    missing: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
 
-        The header must fit in one disk sector. To save space, `since` and `events` are omitted if
-        they are 0, and a long receipt is written in base64. `events` fits only if the `offered_`
-        fields are combined into one list.
+        The header must fit in one disk sector. To save space, `since`, `events` and `missing` are
+        omitted if they are 0, and a long receipt is written in base64. `events` and `missing` fit
+        only if related fields are combined into lists.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
-        if self.events:
+        if self.events or self.missing:
             fields["offered"] = [fields.pop(name) for name in _OFFERED]
         else:
             del fields["events"]
+        if self.missing:
+            fields["losses"] = [fields.pop(name) for name in _LOSSES]
+        else:
+            del fields["missing"]
         if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
             value = max(self.receipt, ~self.receipt)
             digits = base64.b64encode(value.to_bytes((value.bit_length() + 7) // 8, "big"))
@@ -114,6 +122,7 @@ def unpack_header(data: bytes) -> State | None:
 
 def _decode(receipt: int | str = 0, **fields: Any) -> State:
     fields.update(zip(_OFFERED, fields.pop("offered", ()), strict=False))
+    fields.update(zip(_LOSSES, fields.pop("losses", ()), strict=False))
     if isinstance(receipt, str) and receipt.startswith(("=", "~")):
         value = int.from_bytes(base64.b64decode(receipt[1:]), "big")
         receipt = ~value if receipt[0] == "~" else value

@@ -203,6 +203,10 @@ class Ledger:
         spans = self.spans[self._overlap(after, until)]
         return [part for span in spans for part in span.clip(after, until)]
 
+    def count_missing(self, sink: Position) -> int:
+        """Return an upper bound on the confirmed records that a sink with this offset lacks."""
+        return _count(self.between(sink, self.confirmed)) if sink < self.confirmed else 0
+
     def rewind(self, position: Position, records: int) -> Position:
         """Return the sink offset that results if the last `records` records are lost.
 

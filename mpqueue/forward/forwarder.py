@@ -1,8 +1,9 @@
 """The forwarding loop, which reserves a batch, writes it to the sink and acks it.
 
-Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost`.
-The ledger is the forwarder's record of the items that it has sent. `mpqueue._model.ledger` explains
-how the forwarder uses it to keep this guarantee when the forwarder or the sink crashes.
+Every item is confirmed by the sink, still queued, a dead letter, or counted in `Forwarder.lost` or
+`Forwarder.missing`. The ledger is the forwarder's record of the items that it has sent.
+`mpqueue._model.ledger` explains how the forwarder uses it to keep this guarantee when the forwarder
+or the sink crashes.
 
 I1  An item is acked only after the ledger shows that it was sent and that the sink has stored it.
 I2  After an error, unconfirmed items are released without counting a delivery attempt, and the next
@@ -89,7 +90,9 @@ class Forwarder:
     lost_is_exact: bool = True
     """False if `lost` may be only an upper bound."""
     missing: int = 0
-    """An upper bound on the number of acked items that the sink lacked in the last `check()`."""
+    """An upper bound on the number of acked items that the sink lacked when `run()` or `check()`
+    last ended. They are not included in `lost`. The next `run()` resends them or counts them as
+    lost. After `run()`, the value is nonzero only if the call raised an exception."""
     dead: int = 0
     """The number of items that were dead-lettered, usually because the sink rejected them."""
     loss_events: int = 0
@@ -103,7 +106,6 @@ class Forwarder:
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _reported_events = 0  # Likewise for `loss_events`.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
-    _offset_is_exact = True  # Whether the sink offset is never lower than the sink's last record.
 
     def __init__(
         self,
@@ -223,7 +225,7 @@ class Forwarder:
                 raise
             finally:
                 self._sink.close()
-                self.lost = lost_before + file.state.unreported
+                self.lost, self.missing = lost_before + file.state.unreported, file.state.missing
                 with suppress(MpqueueError):
                     self.loss_events = self._reported_events + file.unreported_events()
                 if reported:
@@ -234,6 +236,12 @@ class Forwarder:
                 # dead-lettered for exceeding max_attempts.
                 with suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
+                if self.missing:
+                    self._warn(
+                        f"{self._sink.name}: the sink still lacks up to "
+                        f"{count(self.missing, 'acked item')}; run again before the queue's retain "
+                        "period ends, to resend them or count them as lost"
+                    )
 
     def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
@@ -314,11 +322,7 @@ class Forwarder:
             if time.monotonic() - checked_at >= _IDLE_CHECK_S:
                 checked_at = time.monotonic()
                 reconciler.verify_bases()
-                if not reconciler.is_current(self._sink.last_offset()):
-                    raise SinkUnavailable(
-                        "the sink no longer ends with the last record it confirmed"
-                    )
-                reconciler.save_receipt()
+                reconciler.verify_offset()
                 self._note_success()
             reconciler.sync()
             wait = timeout
@@ -412,11 +416,12 @@ class Forwarder:
         finally:
             self.lost = lost_before + file.state.unreported
             if file.state.unreported > unreported:
-                reconciler.report_loss(file.state.unreported - unreported, self._offset_is_exact)
+                reconciler.report_loss(file.state.unreported - unreported)
             self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
                 text = count(self.resent - resent, "record", "were")
-                self._warn(f"{self._sink.name}: {text} lost by the sink and sent again")
+                lost = "lost" if reconciler.offset_is_exact else "possibly lost"
+                self._warn(f"{self._sink.name}: {text} {lost} by the sink and sent again")
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
         return reconciler.missing_records()

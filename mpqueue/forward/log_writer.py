@@ -49,6 +49,8 @@ _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 class LogFile:
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
 
+    _offset_is_exact = False  # A record can have several lines, so the offset may be too low.
+
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
         self.name = path
@@ -127,7 +129,6 @@ class LogWriter(Forwarder):
 
     _state: StateFile
     _needs_bytes = False
-    _offset_is_exact = False
 
     def __init__(
         self, queue: Queue[Any], file: LogFile, line: Callable[[Any], bytes], **options: Any

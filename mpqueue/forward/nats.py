@@ -98,6 +98,7 @@ class NatsSubject:
     """A `Sink` that publishes to a JetStream subject."""
 
     unverified: tuple[str, ...] = _UNVERIFIED
+    _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
@@ -416,10 +417,15 @@ class NatsSubject:
         corrupt = strict and await self._find_corruption()
         last = await self._message(subject=self._subject)
         found, receipt = await self._follow_chain(last, saved, strict)
+        # A removed message leaves no trace of its offset. The subject's last message shows where a
+        # loss begins only if the stream removes its oldest messages first.
+        at_end = last is not None and found == self._offset(last) and not self._readers_remove
+        self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         if last is None or not (
             limits := await self._limits_of_chain(last, saved, strict, corrupt)
         ):
             return found, receipt
+        self._offset_is_exact = False
         offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
         end = self._confirmed or _NO_OFFSET
         self._repair_until = max(self._repair_until, end, found or end, self._offset(last))

@@ -27,7 +27,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter, itemgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
@@ -304,9 +304,19 @@ class Reconciler:
         file.save(file.state)
         file.sync()
 
-    def is_current(self, last: Offset | None) -> bool:
-        """Return whether a sink offset is the one that the ledger expects."""
-        return (position_of(last) or end_of(self._file.bases)) == self.ledger.sink
+    def verify_offset(self) -> None:
+        """Check that the sink offset is the one that the ledger expects, and save the receipt.
+
+        Raises:
+            SinkUnavailable: The sink has changed. The next connection resends what it has lost.
+        """
+        file = self._file
+        position = position_of(self._sink.last_offset()) or end_of(file.bases)
+        if position != self.ledger.sink:
+            self._reconnect(self.ledger.count_missing(position))
+        receipt = getattr(self._sink, "receipt", 0)
+        if receipt and receipt != file.state.receipt:
+            file.save(file.state._replace(receipt=receipt))
 
     def verify_bases(self) -> None:
         """Check that the sink still has the records that were sent before this queue was restored.
@@ -321,18 +331,16 @@ class Reconciler:
         file = self._file
         if file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases):
             found = self.probe()
-            if found.gaps or not self.is_current(found.last):
-                raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
+            if found.gaps or found.position != self.ledger.sink:
+                self._reconnect(self.count_missing(found))
             if found.bases != file.bases:  # A receipt has changed.
                 file.rebase(found.bases)
                 file.save(file.state)
 
-    def save_receipt(self) -> None:
-        """Save the sink's receipt if it has changed. The sink offset must be current."""
-        file = self._file
-        receipt = getattr(self._sink, "receipt", 0)
-        if receipt and receipt != file.state.receipt:
-            file.save(file.state._replace(receipt=receipt))
+    def _reconnect(self, missing: int) -> NoReturn:
+        """Save the number of missing records, because the next connection may never succeed."""
+        self._file.save(self._file.state._replace(missing=missing))
+        raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
 
     @contextmanager
     def remembering_discards(self) -> Iterator[None]:
@@ -470,15 +478,14 @@ class Reconciler:
 
     def _advance(self, position: Position, receipt: int | None = None) -> None:
         ledger, state = self.ledger, self._file.state
-        if receipt is None:
-            receipt = state.receipt
-        elif position < ledger.confirmed:
-            # The sink has lost confirmed records. Save that fact by marking the receipt as invalid.
-            # The sink might not detect the loss again after other clients have written to it.
-            receipt = invalidated(receipt)
+        if receipt is not None:  # The position comes from the sink, and not from the queue's acks.
+            # If the sink has lost confirmed records, save that fact by marking the receipt as
+            # invalid. The sink might not detect the loss again after other clients write to it.
+            receipt = invalidated(receipt) if position < ledger.confirmed else receipt
+            state = state._replace(receipt=receipt, missing=ledger.count_missing(position))
         sent = state.sent + ledger.advance(position)
         epoch, seq = offset_of(ledger.confirmed)
-        self._file.state = state._replace(epoch=epoch, seq=seq, sent=sent, receipt=receipt)
+        self._file.state = state._replace(epoch=epoch, seq=seq, sent=sent)
 
     # ---- Records that the sink has lost
 
@@ -502,14 +509,15 @@ class Reconciler:
             self._apply(self.ledger.write_off())
             self.confirm(offset_of(self.ledger.sink))
 
-    def report_loss(self, lost: int, exact: bool) -> None:
-        """Warn that `lost` records were counted as lost since the previous warning.
+    @property
+    def offset_is_exact(self) -> bool:
+        """False if the sink may have stored records after the offset that it last reported."""
+        return getattr(self._sink, "_offset_is_exact", True)
 
-        `exact` is False if the sink offset may be lower than the sink's last record. `lost` is then
-        only an upper bound, and the warning says "at most".
-        """
-        self.exact &= exact
-        self._warn(self._describe_loss(lost, self._exact and exact))
+    def report_loss(self, lost: int) -> None:
+        """Warn that `lost` records were counted as lost since the previous warning."""
+        self.exact &= self.offset_is_exact
+        self._warn(self._describe_loss(lost, self._exact))
         self._exact = True
 
     def _apply(self, change: Change) -> None:
@@ -526,11 +534,13 @@ class Reconciler:
             # cut, the ledger is reconstructed up to that offset. Without the reset, the lost
             # records would reappear in the ledger and be counted as lost a second time.
             self._permitted = (0, 0)
-            state = state._replace(offered_epoch=0, offered_seq=0)
+            missing = self.ledger.count_missing(self.ledger.sink)
+            state = state._replace(offered_epoch=0, offered_seq=0, missing=missing)
             file.save(state._replace(epoch=epoch, seq=seq, lost=lost, unreported=unreported))
             file.sync()
 
     def _describe_loss(self, lost: int, exact: bool) -> str:
+        exact &= self.offset_is_exact
         return (
             f"{self._sink.name}: the sink lost {'' if exact else 'at most '}"
             f"{count(lost, 'record')} that could not be resent; increase the queue's retain option "

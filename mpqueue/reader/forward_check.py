@@ -53,6 +53,12 @@ def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
             "may then overcount the items that the sink loses"
         )
         findings.append(Finding("warning", name, sector_record.SIZE + length, -1, text))
+    if state.missing:
+        text = (
+            f"the sink lacks up to {count(state.missing, 'acked item')}; `mpqueue {name}` must run "
+            "until it has resent them or counted them as lost"
+        )
+        findings.append(Finding("warning", name, -1, -1, text))
     if state.unreported:
         text = (
             f"the sink lost {count(state.unreported, 'item')} that could not be resent; "

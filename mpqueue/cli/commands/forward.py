@@ -132,7 +132,7 @@ def run(args: argparse.Namespace) -> int:
                 )
                 for subject in unverified:
                     output.report(f"{sink.name}: unknown: {subject}")
-                return exit_codes.OK
+                return exit_codes.CORRUPT if forwarder.missing else exit_codes.OK
             return _forward(forwarder, args.once)
         except SinkRefused as error:
             output.report(f"{sink.name}: {error}")
@@ -158,18 +158,19 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         failed = False
     except exit_codes.Terminated:
         # Status 0 must mean that every ready item was sent.
-        if once and not (forwarder.lost or forwarder.loss_events):
+        if once and not (forwarder.lost or forwarder.missing or forwarder.loss_events):
             raise
         failed, stopped = False, True
     finally:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
-        if any(counts) or not failed:
+        if any(counts) or forwarder.missing or not failed:
             lost = forwarder.lost if forwarder.lost_is_exact else f"at most {forwarder.lost}"
+            missing = f", up to {forwarder.missing} still missing" if forwarder.missing else ""
             output.report(
                 f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
-                f"{lost} lost by the sink, {count(forwarder.dead, 'dead letter')}"
+                f"{lost} lost by the sink{missing}, {count(forwarder.dead, 'dead letter')}"
             )
-    if forwarder.loss_events or forwarder.lost:
+    if forwarder.loss_events or forwarder.lost or forwarder.missing:
         return exit_codes.CORRUPT
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
 

@@ -93,9 +93,9 @@ def run(args: argparse.Namespace) -> int:
         except exit_codes.Terminated:
             # If items were lost, report that instead of exiting with status 143 (SIGTERM), which a
             # service manager treats as a success.
-            if not (writer.lost or writer.loss_events):
+            if not (writer.lost or writer.missing or writer.loss_events):
                 raise
-    if writer.loss_events or writer.lost:
+    if writer.loss_events or writer.lost or writer.missing:
         return exit_codes.CORRUPT
     return exit_codes.UNDECODABLE if writer.undecodable else exit_codes.OK
 

@@ -19,6 +19,7 @@ from mpqueue._core.forward_state import StateFile
 from mpqueue._sinks import offsets
 from mpqueue._util import backoff
 from mpqueue.cli import main
+from mpqueue.cli.support.exit_codes import Terminated
 
 
 class MemorySink:
@@ -385,6 +386,56 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
     found = metrics.read(spool).values
     assert found["forward_lag_items"] == 0
     assert found["forward_sink_lost"] == lost.lost == 19 - lost.resent > 0
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("error", "code"), [(Terminated, 5), (forward.SinkRefused, 7)], ids=["SIGTERM", "sink error"]
+)
+def test_an_unfinished_resend_is_reported_until_it_is_finished(
+    open_queue: OpenQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    error: type[BaseException],
+    code: int,
+) -> None:
+    def fail(*arguments: object) -> int:
+        raise error
+
+    def output(code: int, command: str, *arguments: str) -> str:
+        assert main([command, q.path, *arguments]) == code
+        return "".join(capfd.readouterr())
+
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2", b"3", b"4"])
+    run(q, sink)
+    sink.records.clear()
+    write = sink.write
+    monkeypatch.setattr("mpqueue.cli.commands.forward.open_sink", lambda *_, **__: sink)
+    with monkeypatch.context() as patch:
+        patch.setattr(sink, "write", lambda batch: fail() if sink.records else write(batch[:1]))
+        assert "up to 3 still missing" in output(code, "forward", "memory:")
+        assert "lacks up to 3 acked items" in output(5, "forward", "memory:", "--check")
+        patch.setattr(sink, "open", fail)  # This run knows of the items only from the state file.
+        assert "lacks up to 3 acked items" in output(code, "forward", "memory:")
+    assert metrics.read(q.path).values["forward_lag_items"] == 3
+    assert "lacks up to 3 acked items" in output(0, "doctor")
+    finished = run(q, sink)
+    assert (finished.resent, finished.missing, finished.lost) == (3, 0, 0)
+    assert metrics.read(q.path).values["forward_lag_items"] == 0
+    assert "lacks" not in output(0, "doctor")
+
+
+def test_a_loss_found_while_idle_is_reported_if_the_forwarder_cannot_reconnect(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.forward.forwarder._IDLE_CHECK_S", 0)
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    forwarder = forward.Forwarder(q, sink, retry_timeout=0, on_warning=lambda text: None)
+    with pytest.raises(forward.SinkUnavailable):
+        forwarder.run(heartbeat=sink.records.clear)
+    assert forwarder.missing == metrics.read(q.path).values["forward_lag_items"] == 2
 
 
 def test_destroy_removes_the_forwarding_state_file(open_queue: OpenQueue, spool: Path) -> None:

@@ -133,5 +133,5 @@ def test_the_largest_state_fits_in_a_sector() -> None:
     rest = {"queue": "0" * 32, "sink": "0" * 16, "name": "n" * 64, "size": 10**8}
     rest |= {"since": 0, "receipt": -(2**192)}  # The forwarder resets `since` before it saves.
     state = State(**{**counts, **epochs, **rest, "offered_time": 1798251194.0755923})
-    for each in (state, state._replace(receipt=~state.receipt)):
+    for each in (state, state._replace(receipt=~state.receipt), state._replace(missing=0)):
         assert sector_record.unpack(each.pack(), _decode) == each

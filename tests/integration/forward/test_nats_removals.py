@@ -777,3 +777,23 @@ def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_remo
         assert "5 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     assert "0 resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("purged", [False, True])
+def test_a_loss_that_may_include_purged_messages_is_an_upper_bound(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, purged: bool
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    forward_once(nats.url, "--create")
+    if purged:
+        nats.call(lambda js: js.purge_stream("mpq"))
+        forward_once(nats.url)
+    nats.snapshot()
+    q.put(b"2")
+    forward_once(nats.url)
+    nats.roll_back()
+    with mock.patch("mpqueue.forward.history.missing_records", return_value=iter(())):
+        text = forward_once(nats.url, code=5)
+    assert ("0 resent, at most 2 lost" if purged else "0 resent, 1 lost") in text
