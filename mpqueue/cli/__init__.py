@@ -50,7 +50,8 @@ def _dispatch(words: list[str]) -> int:
     # the subcommand's.
     if rest:
         hint = f"; {args.hint}" if hasattr(args, "hint") else ""
-        args.usage_error(f"unrecognized arguments: {' '.join(rest)}{hint}")
+        shown = getattr(args, "describe_unknown", " ".join)(rest)
+        args.usage_error(f"unrecognized arguments: {shown}{hint}")
     return int(args.run(args))
 
 

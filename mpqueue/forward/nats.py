@@ -28,7 +28,7 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from nats import errors
 from nats.aio.client import Client
@@ -55,7 +55,7 @@ from mpqueue.forward.nats_receipt import (
     without_survivor,
 )
 from mpqueue.forward.nats_retention import (
-    find_consumers,
+    find_obstacle,
     find_weakness,
     has_capacity,
     message_size,
@@ -64,7 +64,6 @@ from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
-    SinkError,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
@@ -128,9 +127,6 @@ class NatsSubject:
         self._offered: Offset = _NO_OFFSET
         self._trusts_removals = False  # Whether allow_weak exempts the stream from restart checks.
         self._acked: Callable[[], str | None]
-        # The stream's permanent consumers at the last check. The set is empty if allow_weak is set,
-        # or if the stream does not have interest retention.
-        self._consumers: set[tuple[str, str]] = set()
         self._subject = ""
         self._uuid = ""
         self._confirmed: Offset | None = None
@@ -253,9 +249,9 @@ class NatsSubject:
         """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
 
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
-        stream's state, size limits, creation time and consumers for other methods.
+        stream's state, size limits and creation time for other methods.
         """
-        found, self._created, leader = await self._stream_info()
+        found, self._created, leader, settings = await self._stream_info()
         config, self._state = found.config, found.state
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
@@ -271,39 +267,22 @@ class NatsSubject:
                 f"cluster, so it cannot fail over; run nats stream edit {self._stream} --replicas 3"
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
-        if config.sealed or config.no_ack:
-            raise SinkRefused(
-                f"the stream {self._stream} is sealed or has no_ack set, so it cannot confirm "
-                "messages; use another stream"
-            )
-        interest = config.retention == api.RetentionPolicy.INTEREST and not self._options.allow_weak
-        self._consumers = await find_consumers(self._request, self._subject) if interest else set()
+        if obstacle := find_obstacle(settings, self._subject):
+            raise SinkRefused(obstacle)
         if not self._options.allow_weak:
-            if refusal := self._find_weakness(config):
-                await self._distrust(refusal)
+            version = self._running.version
+            if weakness := find_weakness(settings, self._subject, version, self._clustered):
+                # Make the next connection treat missing messages as possibly lost.
+                await self._running.await_all()
+                refusal = SinkRefused(f"{weakness}, or pass --allow-weak")
+                refusal._distrust = partial(without_survivor, self._running.ids)
+                raise refusal
             self._running.check_answered()
         self._trusts_removals = self._options.allow_weak and self._readers_remove
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
-
-    def _find_weakness(self, config: Any) -> SinkError | None:
-        """Return the error for a setting with which the stream could lose messages unnoticed."""
-        if config.retention == api.RetentionPolicy.INTEREST and not self._consumers:
-            return SinkUnavailable(
-                f"the stream {self._stream} has interest retention but no consumers of "
-                f"{self._subject} that are permanent, so it would discard messages; add a durable "
-                "consumer without inactive_threshold or mem_storage, or pass --allow-weak"
-            )
-        reason = find_weakness(config, self._subject, self._running.version, self._clustered)
-        return SinkRefused(f"{reason}, or pass --allow-weak") if reason else None
-
-    async def _distrust(self, error: SinkError) -> NoReturn:
-        """Raise `error`, and make the next connection treat missing messages as possibly lost."""
-        await self._running.await_all()
-        error._distrust = partial(without_survivor, self._running.ids)
-        raise error
 
     def _is_remote(self, cluster: Any) -> bool:
         """Return whether a connection can reach the stream through a server that does not store it.
@@ -317,16 +296,12 @@ class NatsSubject:
     async def _check_nothing_discarded(self) -> None:
         """Raise if the stream may have discarded the messages sent since the previous check.
 
-        This is the case if its settings are no longer acceptable, if it was recreated, or if it has
-        interest retention and none of its earlier consumers remains.
+        This is the case if its settings are no longer acceptable, or if it was recreated.
         """
-        created, consumers = self._created, self._consumers
+        created = self._created
         await self._check_settings()
         if created != self._created:
             raise SinkUnavailable(f"the stream {self._stream} was recreated during a batch")
-        if consumers and not consumers & self._consumers:
-            text = f"the consumers of the stream {self._stream} were replaced during a batch"
-            await self._distrust(SinkUnavailable(text))
 
     async def _create_stream(self, replicas: int) -> None:
         config = api.StreamConfig(
@@ -351,12 +326,13 @@ class NatsSubject:
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
-    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str]:
-        """Return the stream's description, a hash of its creation time, and an ID of its leader.
+    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str, dict[str, Any]]:
+        """Return the stream's description, creation time hash, leader ID and raw settings.
 
         The ID includes the time of the leader's election, so it changes at every election.
         """
         response = await self._request("STREAM.INFO", **arguments)
+        settings = dict(response["config"])  # The client modifies the response when it parses it.
         cluster = response.get("cluster") or {}
         created = hash_created(response["created"])
         leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
@@ -364,7 +340,7 @@ class NatsSubject:
         # Without a leader, a replica responds with its own state, which may be out of date.
         if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
             raise SinkUnavailable(NO_LEADER)
-        return found, created, leader
+        return found, created, leader, settings
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
         removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
@@ -580,14 +556,14 @@ class NatsSubject:
         Raise SinkRefused if the operator has not passed --acked.
         """
         if (choice := self._acked()) is None:
-            event = "was restarted or rolled back" + ", has a new leader" * self._clustered
+            leader = ", a change of leader" if self._clustered else ""
             raise SinkRefused(
-                f"the stream {self._stream} {event}, had a limit or another unsafe setting, or "
-                f"was not the last sink in use. Messages on {self._subject} may have "
-                "disappeared since the last check, so they were either removed by a reader or "
-                "lost; nothing was sent or acked. Pass --acked skip if the server kept its data, "
-                "or --acked resend to send the acked items again and count those that are no "
-                "longer stored as lost"
+                f"messages on {self._subject} may be missing from the stream {self._stream}, and "
+                "the forwarder cannot tell whether a reader removed them or the server lost them. "
+                f"This happens after a server restart{leader}, a rollback, a period with an unsafe "
+                "stream setting, or a switch to another sink and back. Nothing was sent or acked. "
+                "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
+                "to send the acked items again and count those that are no longer stored as lost"
             )
         return choice == "resend"
 
@@ -638,7 +614,7 @@ class NatsSubject:
         older = last is not None and self._offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
-        found, current, _ = await self._stream_info()
+        found, current, *_ = await self._stream_info()
         if created not in (0, current):  # The receipts of earlier versions have no creation time.
             return False
         return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
@@ -721,7 +697,7 @@ class NatsSubject:
         # The server reports no sequence number if the earlier message is still being replicated, or
         # if it was discarded because no consumer was interested in it.
         if not seq:
-            return bool(self._consumers)
+            return not self._clustered
         return await self._message(seq=seq) is None
 
     async def _exchange(

@@ -34,7 +34,7 @@ because the new leader may be a replica that has lost some.
 The receipt cannot always reveal that a snapshot was restored into a running server. The server's id
 stays the same, and NATS 2.9 also keeps the creation time. Messages from other publishers could then
 reuse the lost sequence numbers and hide the loss. The sink therefore accepts a stream with
-`workqueue` or `interest` retention only if it receives nothing but this queue's subject.
+`workqueue` retention only if it receives nothing but this queue's subject.
 """
 
 from __future__ import annotations

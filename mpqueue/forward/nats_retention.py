@@ -1,10 +1,14 @@
-"""Find out whether a NATS stream would discard unread messages or reject new ones."""
+"""Decide whether a NATS stream is known to keep unread messages, and whether a batch fits in it.
+
+The decision uses an allow list, because NATS adds settings with every release. A stream is accepted
+only if each of its settings has its default value or is known to be safe.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nats.js import api
@@ -12,59 +16,79 @@ from nats.js import api
 from mpqueue.forward.record import Record
 
 _OVERHEAD = 512
+_DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
+"""The values with which the server reports that a setting is unused or unlimited."""
 
-
-async def find_consumers(
-    request: Callable[..., Awaitable[Any]], subject: str
-) -> set[tuple[str, str]]:
-    """Return the name and creation time of each permanent consumer of the queue's subject.
-
-    Temporary consumers do not count. If one expires, a stream with interest retention discards
-    the messages that the consumer has not read.
-    """
-    consumers: list[Any] = []
-    while page := (await request("CONSUMER.LIST", offset=len(consumers)))["consumers"]:
-        consumers += page
-    return {
-        (each["name"], each["created"])
-        for each in consumers
-        if each["config"].get("durable_name")
-        and not (each["config"].get("inactive_threshold") or each["config"].get("mem_storage"))
-        for pattern in each["config"].get("filter_subjects")
-        or [each["config"].get("filter_subject") or ">"]
-        if _matches(pattern, subject)
+_ALWAYS_SAFE = frozenset(
+    {
+        # These settings describe the stream, or determine where and how it is stored.
+        *("name", "description", "metadata", "subjects"),
+        *("num_replicas", "placement", "compression"),
+        # These only reject requests. `discard` has no effect without a limit.
+        *("max_consumers", "max_msg_size", "deny_delete", "deny_purge", "discard"),
+        # These affect only readers.
+        *("allow_direct", "mirror_direct", "consumer_limits", "republish"),
+        # These apply only to messages with headers that the sink never sets.
+        *("allow_msg_ttl", "allow_atomic", "allow_batched"),
+        # The sink verifies that the original of a duplicate exists.
+        "duplicate_window",
     }
+)
+_UNKNOWN = "which is not known to be safe; use a stream without that setting"
+_LIMIT = (
+    "so it can discard unread messages; remove the limit, replace it with max_msgs and discard=new "
+    "(max_bytes with discard=new is safe only in NATS 2.10.5 or later)"
+)
+_EXPLANATIONS = {
+    **dict.fromkeys(("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"), _LIMIT),
+    "storage": "so it is stored in memory and a restart would empty it; use file storage",
+    "retention": "so it discards unread messages when their consumers are deleted or changed; use "
+    "limits or workqueue retention",
+    "persist_mode": "so it confirms messages before it has written them; use the default mode",
+}
+
+
+def find_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
+    """Describe why the sink cannot use the stream even with `allow_weak`, or return None."""
+    if config.get("sealed") or config.get("no_ack"):
+        return (
+            f"the stream {config['name']} is sealed or has no_ack set, so it cannot confirm "
+            "messages; use another stream"
+        )
+    transform = config.get("subject_transform") or {}
+    if transform.get("dest") and _matches(transform.get("src") or ">", subject):
+        return (
+            f"the stream {config['name']} has a subject_transform that applies to {subject}, so "
+            "the forwarder cannot find the messages that it has sent; remove the transform"
+        )
+    return None
 
 
 def find_weakness(
-    config: api.StreamConfig, subject: str, version: tuple[int, ...], clustered: bool
+    config: Mapping[str, Any], subject: str, version: tuple[int, ...], clustered: bool
 ) -> str | None:
-    """Describe how the stream could lose messages unnoticed, and the remedy, or return None."""
-    shared = config.subjects != [subject] or config.sources
-    if config.retention != api.RetentionPolicy.LIMITS and shared:
+    """Describe why the stream is not known to be safe, and the remedy, or return None.
+
+    `config` must be the server's raw response, because the client drops unknown settings.
+    """
+    stream = config["name"]
+    for name, value in config.items():
+        if not (_is_default(value) or _is_safe(config, name, version)):
+            value = f"{value / 1e9:.10g}s" if name == "max_age" else value
+            setting = name if isinstance(value, dict | list | bool) else f"{name}={value}"
+            return f"the stream {stream} has {setting}, {_EXPLANATIONS.get(name, _UNKNOWN)}"
+    if config["retention"] == "workqueue" and config["subjects"] != [subject]:
         return (
-            f"the stream {config.name} removes consumed messages and accepts other publishers, so "
+            f"the stream {stream} removes consumed messages and accepts other publishers, so "
             "messages lost in a rollback would appear to be consumed; use limits retention or a "
             f"stream with only the subject {subject}"
         )
-    if config.storage == api.StorageType.MEMORY:
-        return (
-            f"the stream {config.name} is stored in memory, so a restart would empty it; use file "
-            "storage"
-        )
-    if limit := _discarding_limit(config, version):
-        return (
-            f"the stream {config.name} discards unread messages when it reaches {limit}; remove "
-            "the limit, replace it with max_msgs and discard=new (max_bytes with discard=new is "
-            "safe only in NATS 2.10.5 or later)"
-        )
     # The client may be connected to another server of the cluster, so it would not notice a restart
     # of the only server that stores the stream.
-    if clustered and config.num_replicas == 1:
+    if clustered and config["num_replicas"] == 1:
         return (
-            f"the stream {config.name} has one replica in a cluster, so messages lost in a restart "
-            f"of its server could appear to be purged; run nats stream edit {config.name} "
-            "--replicas 3"
+            f"the stream {stream} has one replica in a cluster, so messages lost in a restart "
+            f"of its server could appear to be purged; run nats stream edit {stream} --replicas 3"
         )
     if clustered and version < (2, 10):
         return (
@@ -75,20 +99,24 @@ def find_weakness(
     return None
 
 
-def _discarding_limit(config: api.StreamConfig, version: tuple[int, ...]) -> str | None:
-    """Return the limit at which the stream drops its oldest messages, if it has one."""
-    names = [] if config.discard == api.DiscardPolicy.NEW else ["max_msgs", "max_bytes"]
-    if version < (2, 10, 5):
-        # These servers admit a message without counting its overhead, and then remove the oldest
-        # messages to get back under the limit.
-        names.append("max_bytes")
-    names.append("max_age")
-    if not config.discard_new_per_subject:
-        names.append("max_msgs_per_subject")
-    for name in names:
-        if (getattr(config, name) or -1) > 0:
-            return f"{name}={getattr(config, name)}"
-    return None
+def _is_default(value: object) -> bool:
+    return all(map(_is_default, value.values())) if isinstance(value, dict) else value in _DEFAULTS
+
+
+def _is_safe(config: Mapping[str, Any], name: str, version: tuple[int, ...]) -> bool:
+    """Return whether the stream keeps unread messages with its value of the setting `name`."""
+    match name:
+        case "storage":
+            return bool(config[name] == "file")
+        case "retention":
+            return config[name] in ("limits", "workqueue")
+        case "max_msgs":
+            return bool(config["discard"] == "new")
+        case "max_bytes":
+            # Earlier servers admit a message without counting its overhead, and then remove the
+            # oldest messages to get back under the limit.
+            return config["discard"] == "new" and version >= (2, 10, 5)
+    return name in _ALWAYS_SAFE
 
 
 def has_capacity(config: api.StreamConfig, state: api.StreamState, batch: Sequence[Record]) -> bool:

@@ -8,10 +8,11 @@ Both are updated in one transaction. Readers can delete records without affectin
 The offset is updated only if it has the expected value. If an abandoned connection commits late,
 the next write fails and the forwarder reads the offset again.
 
-Triggers and table settings can change at any time, so every transaction checks them. COPY into a
-plain table (logged, unpartitioned and without triggers) inserts every row or fails. For such a
-table, the transaction locks it and checks that it is still plain. For any other table, the last
-statement fails unless the table is logged and has every row of the batch, which is slower.
+The sink accepts only tables of a kind that is known to keep its rows. `_REQUIREMENTS` defines that
+kind. Triggers and table settings can change at any time, so every transaction checks them. COPY
+into a plain table (acceptable, unpartitioned and without triggers) inserts every row or fails. For
+such a table, the transaction locks it and checks that it is still plain. For any other table, the
+last statement fails unless the table is acceptable and has every row of the batch, which is slower.
 
 Creating mpq_message resets every offset in the same transaction, because the offsets describe the
 rows of a table that was dropped.
@@ -78,7 +79,8 @@ _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _PLAIN = (
     b"NOT EXISTS (SELECT FROM pg_class "
     b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
-    b"AND (relhastriggers OR relkind <> 'r' OR relpersistence <> 'p'))"
+    b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
+    b"OR relpersistence <> 'p' OR relam <> 2))"
 )
 _MOVE = (
     # At this isolation level, the checks see every change that was made before the lock was taken.
@@ -91,16 +93,37 @@ _CLAIM = (
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
     "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
 )
-_UNLOGGED = (
-    "SELECT oid::regclass FROM pg_class WHERE relpersistence <> 'p' "
-    "AND oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
-    "|| ARRAY['mpq_message'::regclass::oid, 'mpq_source'::regclass::oid])"
+_REQUIREMENTS = {
+    "relkind IN ('r', 'p')": "is not an ordinary or partitioned table; replace it with one",
+    "relpersistence = 'p'": "is unlogged, so a crash would empty it; run ALTER TABLE {} SET LOGGED",
+    # 2 is the OID of the heap access method. A partitioned table may have no access method.
+    "relam IN (0, 2)": "does not use heap storage; run ALTER TABLE {} SET ACCESS METHOD heap",
+    "relkind = 'p' OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid)": (
+        "has inheritance children, whose rows could be lost unnoticed; use declarative partitioning"
+    ),
+    "NOT EXISTS (SELECT FROM pg_rewrite WHERE ev_class = c.oid)": (
+        "has a rule, which can redirect statements; drop the rule"
+    ),
+    # The three lowest bits of tgtype stand for FOR EACH ROW, BEFORE and INSERT.
+    "NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 7 = 7 "
+    "AND tgenabled <> 'D')": (
+        "has a BEFORE INSERT row trigger, which can divert or change rows; use an AFTER trigger"
+    ),
+}
+"""The conditions that both tables and all partitions must meet, with the error text for each."""
+# Lists each table that does not meet the requirements, with the index of the first unmet one.
+_UNSAFE = (
+    "SELECT * FROM (SELECT oid::regclass, array_position(ARRAY["
+    + ", ".join(_REQUIREMENTS)
+    + "], false) - 1 AS unmet FROM pg_class AS c "
+    "WHERE oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
+    "|| ARRAY['mpq_message'::regclass::oid, 'mpq_source'::regclass::oid])) AS t WHERE unmet >= 0"
 )
-_FOUND_UNLOGGED, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
+_FOUND_UNSAFE, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
 _VERIFY = (
     # Deferred triggers must run before the rows are counted.
-    f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; IF EXISTS ({_UNLOGGED}) THEN "
-    f"RAISE 'a table is unlogged' USING ERRCODE = '{_FOUND_UNLOGGED}'; END IF; "
+    f"DO $$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; IF EXISTS ({_UNSAFE}) THEN "
+    f"RAISE 'a table was altered' USING ERRCODE = '{_FOUND_UNSAFE}'; END IF; "
     "IF (SELECT count(*) FROM mpq_message WHERE queue = '%b' "
     "AND epoch = %d AND seq BETWEEN %d AND %d) < %d THEN "
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
@@ -271,13 +294,12 @@ class PostgresTables:
                     "seq) ON mpq_message to the user, or pass --allow-weak"
                 ) from None
 
-    def _check_logged(self) -> None:
-        """Raise SinkRefused if a table is unlogged and `allow_weak` is not set."""
-        if not self._options.allow_weak and (found := self._session.execute(_UNLOGGED).fetchone()):
-            raise SinkRefused(
-                f"the table {found[0]} is unlogged, so a crash would empty it; run ALTER TABLE "
-                f"{found[0]} SET LOGGED, or pass --allow-weak"
-            )
+    def _check_tables(self) -> None:
+        """Raise SinkRefused if a table fails `_REQUIREMENTS` and `allow_weak` is not set."""
+        if not self._options.allow_weak and (found := self._session.execute(_UNSAFE).fetchone()):
+            table, unmet = found
+            problem = list(_REQUIREMENTS.values())[unmet].format(table)
+            raise SinkRefused(f"{table} {problem}, or pass --allow-weak")
 
     def _table_was_replaced(self, last: Offset) -> bool:
         """Update the receipt, and return whether a change of mpq_message may have lost unread rows.
@@ -344,7 +366,7 @@ class PostgresTables:
         """Implement `Sink.last_offset`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watchdog.limit():
-            self._check_logged()
+            self._check_tables()
             self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
@@ -406,8 +428,8 @@ class PostgresTables:
         try:
             absent = len(new) - self._send(offset, new, verify)
         except psycopg.Error as error:
-            if error.sqlstate == _FOUND_UNLOGGED or _MOVED in str(error):
-                self._check_logged()
+            if error.sqlstate == _FOUND_UNSAFE or _MOVED in str(error):
+                self._check_tables()
             if error.sqlstate == _FOUND_DISCARDED:
                 raise SinkRefused(
                     "a trigger discards rows of mpq_message; make the trigger RAISE, or pass "
@@ -515,7 +537,11 @@ def _parse(url: str) -> dict[str, Any]:
     try:
         given = conninfo_to_dict(url)
     except psycopg.ProgrammingError as error:
-        raise ValueError(_without_quotes(_line(error))) from None
+        raise ValueError(
+            f"the PostgreSQL URL is invalid ({_without_quotes(_line(error))}); use the form "
+            "postgresql://USER@HOST/DATABASE?NAME=VALUE&NAME=VALUE, and percent-encode special "
+            "characters in the values, for example = as %3D"
+        ) from None
     if "@" in str(given.get("host"))[1:] and "/" not in str(given["host"]):
         raise ValueError("in the password of a URL, write @ as %40")
     for key, value in given.items():

@@ -1,16 +1,23 @@
-"""Distinguish a partition that was restored from partitions that were added or dropped.
+"""Distinguish a partition that was replaced from partitions that were added or dropped.
 
-A restore drops a partition and creates another one with the same bounds and a higher OID. The
-receipt has no room for a list of partitions, so it holds a summary from which the bounds of one
-dropped partition can be computed. The summary keeps those bounds until the next drop, because a
-check can take place between the two steps of a restore.
+Only two changes are known to be safe: adding new tables as partitions, and dropping one partition
+without adding another with the same bounds. Any other change counts as a replacement.
+
+The receipt has no room for a list of partitions, so it holds the highest OID and three sums: of the
+OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
+decrease by its three values, and the checksum confirms that nothing else has changed. The summary
+keeps the dropped bounds until the next drop, because a check can take place between the two steps
+of a restore.
 """
 
 from __future__ import annotations
 
+import struct
+
 from mpqueue import _native
 
-_OIDS, _COUNTS, _HASHES = 1 << 32, 1 << 16, 1 << 24
+_SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the three sums.
+_MODULUS = 1 << 16
 
 
 def compare_partitions(summary: int, listing: bytes) -> tuple[int, bool]:
@@ -19,16 +26,20 @@ def compare_partitions(summary: int, listing: bytes) -> tuple[int, bool]:
     `listing` has a line with the OID and the bounds of each partition. The summary of a table
     without partitions is 0.
     """
-    rest, highest = divmod(summary, _OIDS)
-    rest, count = divmod(rest, _COUNTS)
-    dropped, total = divmod(rest, _HASHES)
+    highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     lines = (line.partition(b" ") for line in listing.splitlines())
-    hashes = {int(oid): _native.xxh64(bounds) % _HASHES for oid, _, bounds in lines}
-    kept = [value for oid, value in hashes.items() if oid <= highest]
-    added = {value for oid, value in hashes.items() if oid > highest}
-    replaced = count - len(kept) > 1 or dropped in added
-    if count - len(kept) == 1:
-        dropped = (total - sum(kept)) % _HASHES
-        replaced |= dropped in added
-    rest = (0 if replaced else dropped) * _HASHES + sum(hashes.values()) % _HASHES
-    return (rest * _COUNTS + len(hashes) % _COUNTS) * _OIDS + max(hashes, default=0), replaced
+    hashes = {int(oid): _native.xxh64(bounds) % (_MODULUS - 1) + 1 for oid, _, bounds in lines}
+    kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
+    added = {bounds for oid, bounds in hashes.items() if oid > highest}
+    gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
+    replaced = dropped in added
+    if any(gone):
+        oid, dropped, _ = gone
+        replaced |= gone != _sums({oid: dropped}) or dropped in added
+    packed = _SUMMARY.pack(max(hashes, default=0), 0 if replaced else dropped, *_sums(hashes))
+    return int.from_bytes(packed), replaced
+
+
+def _sums(hashes: dict[int, int]) -> list[int]:
+    checks = (_native.xxh64(b"%d %d" % (oid % _MODULUS, bounds)) for oid, bounds in hashes.items())
+    return [sum(values) % _MODULUS for values in (hashes, hashes.values(), checks)]

@@ -83,6 +83,13 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--check", action="store_true", help="check the sink and report its offset without sending"
     )
     key_file.add_key_file(parser)
+    parser.set_defaults(describe_unknown=_first_option, hint="any credentials belong in the URL")
+
+
+def _first_option(words: list[str]) -> str:
+    """Return only the name of the first unknown option, because the rest may be a password."""
+    name = found[0] if (found := re.match(r"--[\w-]+|-\w", words[0])) else ""
+    return name if words == [name] else f"{name} ...".lstrip()
 
 
 def run(args: argparse.Namespace) -> int:

@@ -189,37 +189,24 @@ def test_rollback_of_a_dedicated_work_queue_causes_a_resend(
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("at", [b"1", b"5"], ids=["first", "last"])
-@pytest.mark.parametrize("change", ["limit set", "consumer deleted", "consumer replaced"])
 def test_items_that_a_change_of_settings_discards_during_a_batch_are_sent_again(
-    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, change: str, at: bytes
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, at: bytes
 ) -> None:
     from nats.aio.client import Client
 
     async def configure(js: Any, safe: bool) -> None:
-        if change == "limit set":
-            await js.update_stream(name="mpq", subjects=own, max_msgs=-1 if safe else 2)
-        elif safe:
-            await js.add_consumer("mpq", durable_name="reader")
-        else:
-            await js.delete_consumer("mpq", "reader")
+        await js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1 if safe else 2)
 
     async def interfere(client: Any, subject: str, body: bytes, **options: Any) -> None:
         if body == at:
             await configure(client.jetstream(), False)
         await publish(client, subject, body, **options)
-        if body == at and change == "consumer replaced":
-            await client.flush()
-            while (await client.jetstream().stream_info("mpq")).state.last_seq < int(at):
-                pass
-            await configure(client.jetstream(), True)
 
     q, publish = open_queue(), Client.publish
-    own = [f"mpq.spool.{q.uuid}"]
-    create_stream(nats, retention="limits" if change == "limit set" else "interest", subjects=own)
-    nats.call(lambda js: configure(js, True))
+    create_stream(nats)
     items = [b"1", b"2", b"3", b"4", b"5"]
     q.put_many(items)
-    with monkeypatch.context() as patch, pytest.raises(SinkError, match=r"max_msgs=2|consumers"):
+    with monkeypatch.context() as patch, pytest.raises(SinkError, match="max_msgs=2"):
         patch.setattr(Client, "publish", interfere)
         Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
     nats.call(lambda js: configure(js, True))
@@ -283,12 +270,15 @@ def test_different_item_with_a_reused_sequence_number_is_not_deduplicated(
     assert nats.call(lambda js: js.get_msg("mpq", 3)).data == b"new"
 
 
-def test_interest_stream_without_consumers_is_refused(
+def test_interest_stream_is_refused_even_with_a_durable_consumer(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    create_stream(nats, retention="interest")
-    open_queue().put(b"1")
-    assert "no consumers" in forward_once(nats.url, code=74)
+    q = open_queue()
+    q.put(b"1")
+    create_stream(nats, retention="interest", subjects=[f"mpq.spool.{q.uuid}"])
+    nats.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    assert "retention=interest" in forward_once(nats.url, code=7)
+    nats.call(lambda js: js.delete_consumer("mpq", "reader"))
     assert "1 sent" in forward_once(nats.url, "--allow-weak")
     assert "0 resent" in forward_once(nats.url, "--allow-weak")
 
@@ -370,18 +360,6 @@ def test_snapshot_that_is_restored_into_a_running_server_and_purged_causes_a_res
     create_stream(nats, 3)
     nats.call(lambda js: js.purge_stream("mpq"))
     assert "2 resent, 0 lost" in forward_once(nats.url)
-
-
-@pytest.mark.parametrize("consumer", [{}, {"durable_name": "a"}], ids=["ephemeral", "durable"])
-def test_interest_stream_whose_consumer_can_expire_is_refused(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, consumer: dict[str, str]
-) -> None:
-    q = open_queue()
-    q.put(b"1")
-    create_stream(nats, retention="interest", subjects=[f"mpq.spool.{q.uuid}"])
-    nats.call(lambda js: js.add_consumer("mpq", inactive_threshold=3600, **consumer))
-    assert "add a durable consumer" in forward_once(nats.url, code=74)
-    assert len(q) == 1
 
 
 def restart_without(nats: Nats, *numbers: int) -> None:
@@ -773,7 +751,7 @@ def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_remo
     assert main(["forward", q.path, nats.url, mode]) == 7
     nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1))
     if limit < len(FIVE):
-        assert "had a limit" in forward_once(nats.url, code=7)
+        assert "an unsafe stream setting" in forward_once(nats.url, code=7)
         assert "5 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     assert "0 resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)

@@ -43,77 +43,6 @@ def q(open_queue: OpenQueue) -> Iterator[mpqueue.Queue]:
     assert len(queue) == 1
 
 
-@pytest.mark.parametrize(
-    ("url", "why"),
-    [
-        ("postgresql://me:secret@[x/db", "IPv6"),
-        ("postgresql://me:secret%@h/db", "%25"),
-        ("postgresql://me:a@secret@h/db", "%40"),
-        ("host=h password=secret", "not a URL"),
-        ("secret@host:4222", "not a URL"),
-        ("secret:x@host", "no sink has the scheme"),
-        ("password=secret host=::1", "not a URL"),
-        ("redis://:secret#1@h", "%23"),
-        ("redis://127.0.0.1:1?db=1&secret=red", "option 2"),
-        ("redis://127.0.0.1:1/orders", "must be a number"),
-        ("redis://:secret?1@h", "%3F"),
-        ("redis://:secret?a=b@h", "%3F"),
-        ("redis://:[secret]#@h", "%23"),
-        ("nats://me:secret?1@h", "%3F"),
-        ("nats://secret/1@h", "%2F"),
-        ("nats://h/secret", "has no path"),
-        ("postgresql://me:secret%00@h/db", "forbidden"),
-        ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
-        ("postgresql://h/db?keepalives=zz", "keepalives"),
-        ("redis://h?retry=3", "option 1"),
-        ("redis://h?socket_timeout=-1", "option 1"),
-        ("redis://h?encoding=zz", "option 1"),
-        ("redis://h/secret", "must be a number"),
-        ("postgresql://h/db?sslmode=secret", "sslmode"),
-        ("postgresql://h/db?secret", "separator"),
-        ("postgresql://h/db&password=secret", "must follow a ?"),
-        ("file://me:secret@h/out", "does not name a local file"),
-        ("file:/out?token=secret", "only options"),
-        *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
-        ("file:a%00b", "does not name a local file"),
-        *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
-        *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
-    ],
-)
-def test_invalid_url_is_rejected_without_revealing_the_password(
-    q: mpqueue.Queue, forward_once: ForwardOnce, url: str, why: str
-) -> None:
-    text = forward_once(url, code=2)
-    assert why in text
-    assert "secret" not in text
-
-
-def test_sink_name_does_not_reveal_secrets() -> None:
-    for url in (
-        "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
-        "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
-        "redis://secret@h/0",
-        "nats://secret@h",
-        "nats://secret:x@h",
-        "postgresql://h/db?options=-capp.token%3Dsecret",
-        "exec:https://me:secret@h/path",
-        "exec:A=secret B='a secret' send",
-        "exec:A=$(echo secret) send",
-    ):
-        assert "secret" not in open_sink(url).name
-
-
-@pytest.mark.parametrize("url", ["redis://:secret@h/0", "redis:/:secret@h", "exec:send secret"])
-def test_misplaced_url_is_not_shown(
-    url: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("MPQUEUE_FORWARD_URL", "exec:cat")
-    assert main(["forward", url]) == 2
-    with pytest.raises(SystemExit):
-        main(["forward", "spool", "exec:cat", url])
-    assert "secret" not in capfd.readouterr().err
-
-
 def test_unreachable_redis_is_reported(q: mpqueue.Queue, forward_once: ForwardOnce) -> None:
     assert "refused" in forward_once("redis://:secret@127.0.0.1:1/0", code=74).lower()
 
@@ -341,10 +270,10 @@ def test_writer_with_a_stale_offset_writes_nothing(
         sink.close()
 
 
-def trigger(does: str, each: str = "ROW WHEN (NEW.seq = 2)") -> str:
+def trigger(does: str, each: str = "ROW WHEN (NEW.seq = 2)", when: str = "AFTER") -> str:
     return (
         f"CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {does}; END $$; "
-        f"CREATE TRIGGER no BEFORE INSERT ON mpq_message FOR EACH {each} EXECUTE FUNCTION no()"
+        f"CREATE TRIGGER no {when} INSERT ON mpq_message FOR EACH {each} EXECUTE FUNCTION no()"
     )
 
 
@@ -423,9 +352,9 @@ def test_statement_level_failure_does_not_dead_letter_items(
 
 def test_trigger_that_discards_rows_is_refused(schema: Schema, forward_once: ForwardOnce) -> None:
     q, url, client = schema
-    client.execute(trigger("RETURN NULL"))
+    client.execute(trigger("RETURN NULL", when="BEFORE"))
     q.put_many([b"1", b"2", b"3"])
-    assert "a trigger discards rows" in forward_once(url, code=7)
+    assert "BEFORE INSERT row trigger" in forward_once(url, code=7)
     assert (len(q), client.execute("SELECT 1 FROM mpq_message").rowcount) == (3, 0)
     assert "keeps rows out of mpq_message (1 so far)" in forward_once(url, "--allow-weak")
 
@@ -492,7 +421,7 @@ def test_deferred_trigger_that_deletes_rows_is_refused(
 ) -> None:
     q, url, client = schema
     rule = trigger("DELETE FROM mpq_message; RETURN NULL", "ROW")
-    rule = rule.replace("TRIGGER no BEFORE", "CONSTRAINT TRIGGER no AFTER")
+    rule = rule.replace("TRIGGER no", "CONSTRAINT TRIGGER no")
     client.execute(rule.replace("FOR EACH", "INITIALLY DEFERRED FOR EACH"))
     q.put(b"1")
     assert "a trigger discards rows" in forward_once(url, code=7)
@@ -509,10 +438,11 @@ def test_file_on_tmpfs_is_refused(q: mpqueue.Queue, capfd: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (trigger("RETURN NULL"), "a trigger discards rows"),
+        (trigger("RETURN NULL", when="BEFORE"), "BEFORE INSERT row trigger"),
+        ("CREATE TABLE child () INHERITS (mpq_message)", "inheritance children"),
         ("ALTER TABLE mpq_message SET UNLOGGED", "mpq_message is unlogged"),
     ],
-    ids=["trigger", "unlogged"],
+    ids=["trigger", "child", "unlogged"],
 )
 @pytest.mark.parametrize("plain", [True, False], ids=["plain", "with another trigger"])
 def test_table_that_is_changed_while_connected_receives_no_batch(
@@ -597,6 +527,40 @@ def test_tables_are_checked_on_every_connection(
         forward_once(url, "--create", "--allow-weak")
 
 
+RENAMED = "ALTER TABLE mpq_message RENAME TO part; "
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (RENAMED + "CREATE VIEW mpq_message AS TABLE part", "not an ordinary or partitioned table"),
+        ("CREATE TABLE child () INHERITS (mpq_message)", "has inheritance children"),
+        ("CREATE RULE no AS ON UPDATE TO mpq_message DO INSTEAD NOTHING", "has a rule"),
+        (
+            f"{trigger('RETURN NULL', when='BEFORE')}; {RENAMED}"
+            "CREATE TABLE mpq_message (LIKE part) PARTITION BY LIST (queue); "
+            "ALTER TABLE mpq_message ATTACH PARTITION part DEFAULT",
+            "part has a BEFORE INSERT row trigger",
+        ),
+        (
+            f"{RENAMED}CREATE ACCESS METHOD other TYPE TABLE HANDLER heap_tableam_handler; "
+            "CREATE TABLE mpq_message (LIKE part) USING other",
+            "does not use heap storage",
+        ),
+    ],
+    ids=["view", "child", "rule", "trigger on a partition", "access method"],
+)
+def test_check_accepts_only_tables_that_are_known_to_be_safe(
+    schema: Schema, capfd: pytest.CaptureFixture[str], change: str, why: str
+) -> None:
+    q, url, client = schema
+    client.execute(change)
+    assert main(["forward", q.path, url, "--check"]) == 7
+    assert why in capfd.readouterr().err
+    assert main(["forward", q.path, url, "--check", "--allow-weak"]) == 0
+
+
 def test_check_reports_an_unwritable_redis_and_unknown_settings(
     redis: Redis, q: mpqueue.Queue, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -637,15 +601,8 @@ def test_nats_stream_that_can_drop_messages_is_refused(
             server.call(lambda js, c=config: js.add_stream(name="s", subjects=["mpq.>"], **c))
             assert why in forward_once(server.url, code=7)
             server.call(lambda js: js.delete_stream("s"))
-        server.call(lambda js: js.add_stream(name="s", subjects=["mpq.>"], retention="interest"))
-        server.call(lambda js: js.add_consumer("s", durable_name="a", filter_subject="mpq.other.*"))
-        assert "no consumers" in forward_once(server.url, code=74)
-        server.call(lambda js: js.add_consumer("s", durable_name="b", filter_subject="mpq.spool.*"))
-        assert "accepts other publishers" in forward_once(server.url, code=7)
-        own = [f"mpq.spool.{q.uuid}"]
-        server.call(lambda js: js.delete_stream("s"))
-        server.call(lambda js, own=own: js.add_stream(name="s", subjects=own, retention="interest"))
-        server.call(lambda js: js.add_consumer("s", durable_name="b"))
+        own = {"subjects": [f"mpq.spool.{q.uuid}"], "retention": "workqueue"}
+        server.call(lambda js, own=own: js.add_stream(name="s", **own))
         assert "1 sent" in forward_once(server.url)
     q.put(b"stays")
 

@@ -53,24 +53,54 @@ def test_max_bytes_is_refused_if_the_server_evicts_despite_discard_new(
     assert ("max_msgs and discard=new" if code else "1 sent") in text
 
 
-@pytest.mark.parametrize(("fault", "code"), [("temporary consumer", 74), ("shared", 7)])
-def test_messages_that_disappear_while_a_stream_is_refused_require_a_choice(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, fault: str, code: int
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("settings", "why"),
+    [
+        ({"description": "a", "metadata": {"a": "b"}, "allow_direct": True}, None),
+        ({"new": False, "newer": {"limit": -1, "mode": "none"}, "persist_mode": "default"}, None),
+        ({"new": 5}, "new=5, which is not known to be safe"),
+        ({"persist_mode": "async"}, "persist_mode=async"),
+        ({"max_msgs_per_subject": 9, "discard_new_per_subject": True}, "max_msgs_per_subject=9"),
+        ({"subject_transform": {"src": "mpq.>", "dest": "a.>"}}, "remove the transform"),
+    ],
+    ids=["described", "new defaults", "unknown", "async", "per subject", "transform"],
+)
+def test_only_stream_settings_that_are_known_to_be_safe_are_accepted(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    settings: dict[str, Any],
+    why: str | None,
 ) -> None:
-    async def configure(js: Any, fault: str = "") -> None:
-        subjects = own + ["other"] * (fault == "shared")
-        await js.update_stream(name="mpq", subjects=subjects, retention="interest")
-        threshold = 3600 if fault == "temporary consumer" else None
-        await js.add_consumer("mpq", durable_name="reader", inactive_threshold=threshold)
+    """The settings are added to the server's response, because older servers lack them."""
+    from mpqueue.forward.nats import NatsSubject
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        response.get("config", {}).update(settings)
+        return response
+
+    original = NatsSubject._request
+    open_queue().put(b"1")
+    with mock.patch.object(NatsSubject, "_request", request):
+        assert (why or "1 sent") in forward_once(nats.url, "--create", code=7 if why else 0)
+        forward_once(nats.url, "--allow-weak", code=7 if "subject_transform" in settings else 0)
+
+
+def test_messages_that_disappear_while_a_stream_is_refused_require_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    async def configure(js: Any, *others: str) -> None:
+        await js.update_stream(name="mpq", subjects=[*own, *others], retention="workqueue")
 
     q = open_queue()
     own = [f"mpq.spool.{q.uuid}"]
-    nats.call(lambda js: js.add_stream(name="mpq", subjects=own, retention="interest"))
-    nats.call(configure)
+    nats.call(lambda js: js.add_stream(name="mpq", subjects=own, retention="workqueue"))
     q.put(b"1")
     forward_once(nats.url)
-    nats.call(lambda js: configure(js, fault))
-    forward_once(nats.url, code=code)
+    nats.call(lambda js: configure(js, "other"))
+    forward_once(nats.url, code=7)
     nats.call(lambda js: js.purge_stream("mpq"))
     nats.call(configure)
     assert "--acked resend" in forward_once(nats.url, code=7)
@@ -87,11 +117,17 @@ def postgres() -> Iterator[Any]:
     [
         (["+c", "-a", "-c +d"], False, True),
         (["-b +b"], True, False),
+        (["~b +c", "-b =b"], True, False),
+        pytest.param(["~b +c", "-b", "=b"], True, False, marks=pytest.mark.exhaustive),
+        pytest.param(["~b +c", "-a -b =b"], True, False, marks=pytest.mark.exhaustive),
         pytest.param(["-a", "+a"], True, True, marks=pytest.mark.exhaustive),
         pytest.param(["+c", "-c +c"], True, True, marks=pytest.mark.exhaustive),
         pytest.param(["-a -b +b"], True, False, marks=pytest.mark.exhaustive),
     ],
-    ids=["rotated", "restored", "restored in two steps", "added and restored", "two dropped"],
+    ids=[
+        *("rotated", "restored", "old copy", "old copy in two steps", "old copy and a drop"),
+        *("restored in two steps", "added and restored", "two dropped"),
+    ],
 )
 def test_a_restored_partition_requires_a_choice_but_a_rotation_does_not(
     postgres: Any,
@@ -104,8 +140,13 @@ def test_a_restored_partition_requires_a_choice_but_a_rotation_does_not(
     def alter(step: str) -> None:
         for sign, name in step.split():
             bounds = f"FOR VALUES IN ('{name * 32}')"
-            create = f"CREATE TABLE {name} PARTITION OF mpq_message {bounds}"
-            client.execute(create if sign == "+" else f"DROP TABLE {name}")
+            statements = {
+                "+": f"CREATE TABLE {name} PARTITION OF mpq_message {bounds}",
+                "-": f"DROP TABLE {name}",
+                "~": f"CREATE TABLE copy (LIKE {name})",
+                "=": f"ALTER TABLE mpq_message ATTACH PARTITION copy {bounds}",
+            }
+            client.execute(statements[sign])
 
     def between() -> None:
         if pending and not len(q):

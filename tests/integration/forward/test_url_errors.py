@@ -1,0 +1,102 @@
+"""Errors for invalid URLs and arguments name the problem without revealing any secret."""
+
+from __future__ import annotations
+
+import pytest
+
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once
+from mpqueue.cli import main
+from mpqueue.forward import open_sink
+
+__all__ = ["forward_once"]  # a fixture
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("postgresql://me:secret@[x/db", "IPv6"),
+        ("postgresql://me:secret%@h/db", "%25"),
+        ("postgresql://me:a@secret@h/db", "%40"),
+        ("host=h password=secret", "not a URL"),
+        ("secret@host:4222", "not a URL"),
+        ("secret:x@host", "no sink has the scheme"),
+        ("password=secret host=::1", "not a URL"),
+        ("redis://:secret#1@h", "%23"),
+        ("redis://127.0.0.1:1?db=1&secret=red", "option 2"),
+        ("redis://127.0.0.1:1/orders", "must be a number"),
+        ("redis://:secret?1@h", "%3F"),
+        ("redis://:secret?a=b@h", "%3F"),
+        ("redis://:[secret]#@h", "%23"),
+        ("nats://me:secret?1@h", "%3F"),
+        ("nats://secret/1@h", "%2F"),
+        ("nats://h/secret", "has no path"),
+        ("postgresql://me:secret%00@h/db", "forbidden"),
+        ("postgresql://me:secret@h/db?sslmode=zz", "sslmode"),
+        ("postgresql://h/db?keepalives=zz", "keepalives"),
+        ("redis://h?retry=3", "option 1"),
+        ("redis://h?socket_timeout=-1", "option 1"),
+        ("redis://h?encoding=zz", "option 1"),
+        ("redis://h/secret", "must be a number"),
+        ("postgresql://h/db?sslmode=secret", "sslmode"),
+        ("postgresql://h/db?secret", "separator"),
+        ("postgresql://h/db?user=me;password=secret", "?NAME=VALUE&NAME=VALUE"),
+        ("postgresql://h/db&password=secret", "must follow a ?"),
+        ("file://me:secret@h/out", "does not name a local file"),
+        ("file:/out?token=secret", "only options"),
+        *[(f"{scheme}:/:secret@h", "followed by ://") for scheme in ("redis", "nats", "postgres")],
+        ("file:a%00b", "does not name a local file"),
+        *[(f"{scheme}://me:secret/1@h", "%2F") for scheme in ("redis", "nats", "postgres")],
+        *[(f"{scheme}://a..b", "invalid host") for scheme in ("redis", "nats", "postgres")],
+    ],
+)
+def test_invalid_url_is_rejected_without_revealing_the_password(
+    open_queue: OpenQueue, forward_once: ForwardOnce, url: str, why: str
+) -> None:
+    q = open_queue()
+    q.put(b"stays")
+    text = forward_once(url, code=2)
+    assert len(q) == 1
+    assert why in text
+    assert "secret" not in text
+
+
+def test_sink_name_does_not_reveal_secrets() -> None:
+    for url in (
+        "postgresql://me:secret?@h1:5433,h2/db?sslmode=verify-full",
+        "rediss://h/0?password=secret@1&socket_timeout=0.5&ssl_cert_reqs=none",
+        "redis://secret@h/0",
+        "nats://secret@h",
+        "nats://secret:x@h",
+        "postgresql://h/db?options=-capp.token%3Dsecret",
+        "exec:https://me:secret@h/path",
+        "exec:A=secret B='a secret' send",
+        "exec:A=$(echo secret) send",
+    ):
+        assert "secret" not in open_sink(url).name
+
+
+@pytest.mark.parametrize("url", ["redis://:secret@h/0", "redis:/:secret@h", "exec:send secret"])
+def test_misplaced_url_is_not_shown(
+    url: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("MPQUEUE_FORWARD_URL", "exec:cat")
+    assert main(["forward", url]) == 2
+    with pytest.raises(SystemExit):
+        main(["forward", "spool", "exec:cat", url])
+    assert "secret" not in capfd.readouterr().err
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("extra", "shown"),
+    [("--password secret", "--password ..."), ("--token=secret", "--token"), ("-asecret", "-a")],
+)
+def test_the_value_of_an_unknown_option_is_not_shown(
+    extra: str, shown: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(["forward", "spool", "redis://h", *extra.split()])
+    text = capfd.readouterr().err
+    assert f"unrecognized arguments: {shown}" in text
+    assert "secret" not in text
