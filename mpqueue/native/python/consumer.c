@@ -8,7 +8,7 @@
 
 /* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
  * step with the GIL released. */
-#define ONE_PASS_BYTES (2u << 20)
+#define ONE_PASS_BYTES (16u << 20)
 #define PEEK_MAX 65536u
 
 /* ---- waiting --------------------------------------------------------------------------------- */
