@@ -1,6 +1,7 @@
 """Conventions that all signal handlers follow."""
 
 import signal
+from functools import partial
 
 from mpqueue._util.control_flow import always_raises
 
@@ -36,4 +37,6 @@ def handler_raises(number: int) -> bool | None:
     handler = signal.getsignal(number)
     if not callable(handler):
         return None
+    while isinstance(handler, partial):
+        handler = handler.func
     return handler is signal.default_int_handler or always_raises(handler)

@@ -43,11 +43,12 @@ static bool may_wrap(int number, struct sigaction *action)
            (!python_handler || action->sa_handler == python_handler);
 }
 
-static void watch(int number)
+/* Returns whether this file's handler for the signal was missing. */
+static bool watch(int number)
 {
     struct sigaction action;
     if (!may_wrap(number, &action))
-        return;
+        return false;
     PyObject *module = PyImport_ImportModule("mpqueue._util.signals");
     PyObject *raises = module ? PyObject_CallMethod(module, "handler_raises", "i", number) : NULL;
     error_ignore();
@@ -59,6 +60,7 @@ static void watch(int number)
     }
     Py_XDECREF(raises);
     Py_XDECREF(module);
+    return true;
 }
 
 static long long clock_tick(void)
@@ -70,16 +72,22 @@ static long long clock_tick(void)
 
 void interrupts_watch(void)
 {
-    atomic_store_explicit(&watched_at, clock_tick(), memory_order_relaxed);
-    watch(SIGINT);
-    watch(SIGTERM);
+    (void)watch(SIGINT);
+    (void)watch(SIGTERM);
+    /* Programs often install their handlers just after they open the consumer. */
+    atomic_store_explicit(&watched_at, 0, memory_order_relaxed);
 }
 
 void interrupts_keep_watching(void)
 {
-    /* The two system calls would cost more than a delivery, so make them once per clock tick. */
-    if (UNLIKELY(clock_tick() != atomic_load_explicit(&watched_at, memory_order_relaxed)))
-        interrupts_watch();
+    /* The two system calls cost as much as a delivery. Make them only once per clock tick, unless
+     * the program keeps replacing the handlers. */
+    const long long tick = clock_tick();
+    if (LIKELY(tick == atomic_load_explicit(&watched_at, memory_order_relaxed)))
+        return;
+    const bool missed_sigint = watch(SIGINT), missed_sigterm = watch(SIGTERM);
+    if (!missed_sigint && !missed_sigterm)
+        atomic_store_explicit(&watched_at, tick, memory_order_relaxed);
 }
 
 bool is_main_thread(void)

@@ -692,7 +692,7 @@ bool is_main_thread(void);
 /* Starts counting the signals that raise an exception (see interrupts.c). This may run Python code,
  * but it never raises. */
 void interrupts_watch(void);
-/* Calls interrupts_watch() unless it was called within the last few milliseconds. */
+/* Like interrupts_watch(), but cheap enough to call for every item. */
 void interrupts_keep_watching(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */

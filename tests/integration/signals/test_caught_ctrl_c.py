@@ -6,10 +6,10 @@ import asyncio
 import signal
 import sqlite3
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -39,13 +39,6 @@ def remaining(consumer: Any) -> list[bytes]:
     return [item.body for item in consumer.drain(ack="on_read")]
 
 
-def next_clock_tick() -> None:
-    """Wait until CLOCK_MONOTONIC_COARSE advances, after which a replaced handler is noticed."""
-    start = time.clock_gettime_ns(6)
-    while time.clock_gettime_ns(6) == start:
-        pass
-
-
 def raise_exit(number: int, _: object) -> None:
     raise SystemExit(128 + number)
 
@@ -59,7 +52,9 @@ def call_a_method_named_exit(*_: object) -> None:
     SimpleNamespace(exit=int).exit()
 
 
-@pytest.mark.parametrize("handler", [signal.default_int_handler, lambda *_: sys.exit(), raise_exit])
+@pytest.mark.parametrize(
+    "handler", [signal.default_int_handler, lambda *_: sys.exit(), raise_exit, partial(raise_exit)]
+)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_with_block_releases_the_interrupted_item(q: Any, number: int, handler: Any) -> None:
     previous = signal.signal(number, handler)
@@ -76,13 +71,12 @@ def test_a_with_block_releases_the_interrupted_item(q: Any, number: int, handler
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_handler_may_be_installed_after_the_consumer_opens(q: Any, number: int) -> None:
+def test_a_handler_may_be_installed_before_each_item(q: Any, number: int) -> None:
     with q.consumer() as consumer:
-        asyncio.run(asyncio.sleep(0))  # This also replaces the SIGINT handler.
         previous = signal.signal(number, raise_exit)
         try:
-            next_clock_tick()
             for item in consumer.drain():
+                signal.signal(number, raise_exit)
                 with item:
                     work(item.body, number)
         finally:
