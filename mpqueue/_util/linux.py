@@ -11,7 +11,7 @@ import os
 import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import BinaryIO, Any, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
@@ -79,6 +79,11 @@ def filesystem(path: Path) -> str:
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(f"/proc/self/fd/{descriptor}")
+
+
+def reopen_for_reading(descriptor: int) -> BinaryIO:
+    """Open the file of a descriptor again, with its own offset, even if it has been renamed."""
+    return open(f"/proc/self/fd/{descriptor}", "rb")
 
 
 def set_lock(descriptor: int, kind: int, start: int, length: int) -> None:

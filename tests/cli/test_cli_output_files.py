@@ -131,8 +131,9 @@ def test_get_leaves_no_partial_item_in_a_full_file(
             import os, resource
             from mpqueue.cli import main
             os.dup2(os.open({str(file)!r}, os.O_WRONLY | os.O_CREAT | {flags}), 1)
-            os.lseek(1, 1 << 30, os.SEEK_SET)  # The limit must not affect the queue.
-            os.ftruncate(1, 1 << 30)
+            os.lseek(1, (1 << 30) - 1, os.SEEK_SET)  # The limit must not affect the queue.
+            os.ftruncate(1, (1 << 30) - 1)
+            os.write(1, b"\\n")
             saved = os.dup(1)
             for limit, code in (((1 << 30) + 6, 74), (resource.RLIM_INFINITY, 0)):
                 resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
@@ -170,3 +171,21 @@ def test_the_output_file_of_jobs_is_synced_before_the_ack(
             """
         )
         assert (len(queue), len(queue.dead)) == (left, 0)
+
+
+@pytest.mark.parametrize("form", [["--lines"], ["--null"], ["--jsonl"], ["--frame", "u32"]])
+def test_get_does_not_append_to_a_partial_item(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, form: list[str]
+) -> None:
+    command = ["get", str(spool), *form]
+    with mpqueue.Queue(spool) as queue, (tmp_path / "out").open("a") as file:
+        queue.put_many([b"one", b"two", b"three", b"four"])
+        monkeypatch.setattr(sys, "stdout", file)
+        assert [main(command) for _ in range(2)] == [0, 0]
+        complete = os.path.getsize(file.name)
+        assert main(command) == 0
+        for size in (os.path.getsize(file.name) - 1, complete + 1):
+            file.truncate(size)
+            assert (main(command), len(queue), os.path.getsize(file.name)) == (2, 1, size)
+        file.truncate(complete)
+        assert (main(command), len(queue)) == (0, 0)

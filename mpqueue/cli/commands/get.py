@@ -1,7 +1,7 @@
 """`mpqueue get`: write items to stdout and ack them after the output is flushed.
 
-If stdout is a pipe or a socket, an item is acked only after the reader has read it. The next item
-is not written until then, so a reader such as `head` cannot buffer items and discard them.
+If stdout is a pipe or a Unix socket, an item is acked only after the reader has read it. The next
+item is not written until then, so a reader such as `head` cannot buffer items and discard them.
 `mpqueue exec` acks only after an item has been processed.
 """
 
@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import fcntl
 import io
+import os
 import sys
 import time
 from typing import BinaryIO
 
 import mpqueue
-from mpqueue._util import progress
+from mpqueue._util import linux, progress
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
@@ -97,6 +99,12 @@ def run(args: argparse.Namespace) -> int:
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "
             "`mpqueue export` to copy items to another queue, or pass --allow-plaintext"
         )
+    if _would_extend_partial_item(args.format):
+        raise exit_codes.UsageError(
+            "the file on stdout does not end with a complete item, so the next item would be "
+            "unreadable; no item was removed. If an earlier `get` was killed, its incomplete item "
+            "is still queued. Remove the incomplete end of the file, or write to another file"
+        )
     follow = args.follow
     limit = args.count if args.count is not None else (0 if follow else 1)
     timeout = args.timeout if args.timeout is not None else (None if follow else 0.0)
@@ -128,6 +136,27 @@ def run(args: argparse.Namespace) -> int:
             total = writer.done + len(queue)
             progress.report("Getting items", writer.done, min(total, limit or total))
         return writer.end(exit_codes.OK)
+
+
+def _would_extend_partial_item(form: str) -> bool:
+    """Return whether stdout appends to a file that ends inside an item of the format `form`."""
+    descriptor = sys.stdout.fileno()
+    if not (output.stdout_is_file() and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND):
+        return False
+    # The file cannot be checked if it is not readable.
+    with contextlib.suppress(OSError), linux.reopen_for_reading(descriptor) as file:
+        size = file.seek(0, os.SEEK_END)
+        if form == "u32":
+            end = file.seek(0)
+            while end < size:
+                end = file.seek(end + 4 + int.from_bytes(file.read(4), "little"))
+            complete = end == size
+        else:
+            file.seek(max(size - 1, 0))
+            complete = file.read(1) in (b"", framing.SEPARATORS.get(form, b"\n"))
+        # If the file has grown, another process was in the middle of a write.
+        return not complete and os.fstat(descriptor).st_size == size
+    return False
 
 
 class _ItemWriter:

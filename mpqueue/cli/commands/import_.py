@@ -464,7 +464,10 @@ class _Importer:
         if last.codec is None or not last.id:
             return by_count
         seq = int((last.location or last.id).rpartition(b":")[2]) + 1
-        return f"{by_count}, or import the output of `mpqueue export --from {seq}` without --skip"
+        return (
+            f"{by_count}. If the input was an export in its original order, you can instead import "
+            f"the output of `mpqueue export --from {seq}` without --skip"
+        )
 
     def _warn_of_repeats(self, entry: framing.Entry, key: bytes | None) -> None:
         """Warn if running the same import again would put items twice.

@@ -27,6 +27,11 @@ FRAME_MAX = 1 << 31
 HEADERS_MAX = 61_440
 KEY_MAX = 1024
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
+# The fields of a line that mpqueue wrote for an item or a dead letter. It always has enqueued_at.
+_OUTPUT_FIELDS = _FIELDS | {
+    *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
+    *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
+}
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
 Locator = Callable[[Any], str]
@@ -321,11 +326,11 @@ def parse_entry(
         raise InvalidEntry(f"cannot be put: {problem}")
     key = None if key_from is None else _field(value, key_from)
     body, due_at = _body(value), _due_at(value)
-    # Reject unknown fields, whose data would be lost. A line with enqueued_at is exempt, because
-    # mpqueue wrote it and its extra fields are only metadata.
-    if "enqueued_at" not in value:
+    # Reject unknown fields, whose data would be lost.
+    known = _OUTPUT_FIELDS if "enqueued_at" in value else _FIELDS
+    if not known.issuperset(value):
         for name in value:
-            if name not in _FIELDS and name not in also and name != (key_from or "").split(".")[0]:
+            if name not in known and name not in also and name != (key_from or "").split(".")[0]:
                 raise InvalidEntry(
                     f"has the field {name!r}, which would be discarded (move it into headers, or "
                     "use `mpqueue put --lines` to store each line as it is)"

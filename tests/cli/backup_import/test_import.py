@@ -771,3 +771,21 @@ def test_an_item_can_return_to_a_restored_backup(run: Run, spool: Path, tmp_path
     assert run("put", backup, "--jsonl", "--key-from", "key", stdin=data)[0] == 2
     assert run("import", backup, stdin=data)[0] == 0
     assert drained(backup) == [(b"job", {}, b"order")]
+
+
+@pytest.mark.parametrize("command", [["put", "--jsonl"], ["import"]])
+def test_a_timestamp_does_not_excuse_an_unknown_field(
+    run: Run, spool: Path, command: list[str]
+) -> None:
+    line = b'{"to": "ann", "body": "hello", "enqueued_at": 1700000000}\n'
+    code, _, stderr = run(command[0], spool, *command[1:], stdin=line)
+    assert (code, "'to', which would be discarded" in stderr) == (2, True), stderr
+
+
+def test_put_accepts_the_fields_of_a_dead_letter(run: Run, spool: Path, tmp_path: Path) -> None:
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer:
+        queue.put(b"job")
+        consumer.reserve().dead_letter("rejected")
+    data = run("dead", "list", spool, "--json")[1]
+    assert run("put", tmp_path / "target", "--jsonl", stdin=data)[0] == 0
+    assert [row[0] for row in drained(tmp_path / "target")] == [b"job"]
