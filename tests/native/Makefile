@@ -49,8 +49,8 @@ check-tsan: $(BUILD)/tsan/test_threads $(BUILD)/tsan/test_notify_fd $(BUILD)/tsa
 	TSAN_OPTIONS="halt_on_error=1" $(BUILD)/tsan/test_flush_timer
 
 # Valgrind is too slow for the concurrency tests, and it cannot resume a faulting load exactly,
-# which test_dedup requires.
-NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup
+# which test_dedup and test_space_wait require.
+NO_VALGRIND := %/test_threads %/test_notify_fd %/test_wake %/test_dedup %/test_space_wait
 check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 	$(call reports,$(VALGRIND) $| stray,Invalid read)
 	@set -e; for test in $(filter-out $(NO_VALGRIND),$^); do \

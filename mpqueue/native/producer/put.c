@@ -205,18 +205,20 @@ mpq_status mpq_put_try(struct mpq_queue *queue, const struct mpq_item_in *item, 
     return mpq_put_batch_try(queue, item, 1, seq, ticket, error);
 }
 
-static mpq_status wait_for_space(struct mpq_queue *queue, const struct mpq_call *call,
-                                 struct mpq_error *error)
+/* Returns when a put that found the queue full should be attempted again. The first call only arms
+ * `waiter`, because space may have been freed before the consumer could know of the waiter. Later
+ * calls sleep, and arm it again. Every sleep thus follows an attempt that was made while armed. */
+static mpq_status wait_for_space(struct mpq_queue *queue, struct mpq_waiter *waiter,
+                                 const struct mpq_call *call, struct mpq_error *error)
 {
-    struct mpq_control *control = queue->control;
-    uint64_t before = mpq_load(control->consumer_select);
-    const uint64_t used = mpq_ring_used(queue, 0);
-    struct mpq_waiter waiter = mpq_wait_arm(&control->space_event, &control->space_waiting);
-    if (atomic_load(&control->consumer_select) != before || mpq_ring_used(queue, 0) != used)
-        return MPQ_OK;
-    mpq_status status = mpq_wait_sleep(queue, &waiter, call, MPQ_WAIT_INTERVAL_NS, error);
+    mpq_status status = MPQ_OK;
+    if (waiter->event != NULL) {
+        status = mpq_wait_sleep(queue, waiter, call, MPQ_WAIT_INTERVAL_NS, error);
+        if (status == MPQ_OK)
+            status = mpq_check_files_exist(queue, error);
+    }
     if (status == MPQ_OK)
-        status = mpq_check_files_exist(queue, error);
+        *waiter = mpq_wait_arm(&queue->control->space_event, &queue->control->space_waiting);
     return status;
 }
 
@@ -291,7 +293,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
     bool counted_full = !mpq_claim_adds_items(claim_kind);
-    bool waited_for_space = false;
+    struct mpq_waiter waiter = {0};
+    bool slept = false;
     for (;;) {
         status = keyed != NULL ? attempt_dedup_put(queue, keyed, &wait, &attempt, error)
                                : attempt_put(queue, items, count, &wait, &attempt, error);
@@ -331,8 +334,9 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
             if (!counted_full)
                 atomic_fetch_add_explicit(&queue->member->full, 1, memory_order_relaxed);
             counted_full = true;
-            status = wait_for_space(queue, call, error);
-            waited_for_space |= status != MPQ_TIMEOUT;
+            const bool armed = waiter.event != NULL;
+            status = wait_for_space(queue, &waiter, call, error);
+            slept |= armed && status != MPQ_TIMEOUT;
             if (status == MPQ_TIMEOUT) {
                 if (error != NULL)
                     *error = full;
@@ -351,7 +355,7 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
         }
     }
     /* The consumer wakes only one producer when it frees space, so each producer wakes the next. */
-    if (waited_for_space && !mpq_forked(queue)) {
+    if (waiter.event != NULL && (slept || status != MPQ_FULL) && !mpq_forked(queue)) {
         mpq_wake_next(queue, &queue->control->space_event, &queue->control->space_waiting);
         /* The wake above may have cleared space_waiting. If this put failed because the queue is
          * full, set the flag again, so that mpq_producer_blocked() returns true. */
