@@ -307,8 +307,14 @@ def before_fork() -> tuple[Files, list[Any]]:
 
 
 def after_fork(shared: list[Any]) -> None:
-    """Exclude the supervisor's objects and exit functions from `finalize()`."""
+    """Exclude the supervisor's objects, threads and exit functions from `finalize()`."""
     gc.freeze()
+    # The thread that ran the pool is now the main thread. If it remained a daemon thread, its new
+    # threads would be daemon threads too. If it remained in an executor, Python 3.11 would make it
+    # join itself at exit.
+    threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
+    if executors := sys.modules.get("concurrent.futures.thread"):
+        executors._threads_queues.clear()
     for file in shared:
         # Skip a file whose methods cannot be replaced because its class is written in C, and a file
         # that is closed or detached.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import multiprocessing
+import multiprocessing.util
 import signal
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Generic, Literal
 
 from typing_extensions import TypeVar
@@ -146,7 +148,8 @@ class WorkerPool(Generic[T]):
         the running jobs. After the shutdown the signal has its usual effect: SIGINT raises
         KeyboardInterrupt, a handler of the application is called, and otherwise SystemExit is
         raised. If this process is killed, the workers die with it, and the interrupted run of
-        each job may count as an attempt.
+        each job may count as an attempt. In a daemon thread, the pool shuts down when the program
+        exits, as if stop() had been called.
 
         All acks are durable on return, and the consumer role is released.
 
@@ -178,7 +181,8 @@ class WorkerPool(Generic[T]):
         try:
             policy = dataclasses.replace(self._policy, until_empty=until_empty)
             scheduler = Scheduler(self._application, self._options, policy, monitor, self._shutdown)
-            scheduler.run()
+            with _stop_at_exit(self._shutdown):
+                scheduler.run()
             return scheduler
         finally:
             self._shutdown = Shutdown()
@@ -194,6 +198,34 @@ class WorkerPool(Generic[T]):
                 queued, and the attempt is not counted.
         """
         self._shutdown.request(immediate)
+
+
+@contextlib.contextmanager
+def _stop_at_exit(shutdown: Shutdown) -> Iterator[None]:
+    """In a daemon thread, make the program's exit request a shutdown and wait for the block to end.
+
+    `multiprocessing` joins its child processes at exit, so it would otherwise wait forever for the
+    workers. It runs its finalizers before it joins them.
+    """
+    if not threading.current_thread().daemon:
+        yield
+        return
+    ended = threading.Event()
+
+    def stop() -> None:
+        shutdown.request()
+        ended.wait()
+
+    # Jobs may use the queues and managers of `multiprocessing`, whose finalizers have a lower
+    # priority and therefore run later.
+    finalizer = multiprocessing.util.Finalize(None, stop, exitpriority=100)
+    try:
+        if multiprocessing.util.is_exiting():
+            shutdown.request()
+        yield
+    finally:
+        ended.set()
+        finalizer.cancel()
 
 
 def _check_function(name: str, value: object) -> None:

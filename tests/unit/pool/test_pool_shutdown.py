@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from socket import socket, socketpair
 from types import SimpleNamespace
 
@@ -248,3 +249,38 @@ def test_workers_finish_their_output(rig: Rig, method: str) -> None:
         options = {"initializer": "pool_jobs:open_results", "initargs": (path,), "processes": 1}
         rig.run("pool_jobs:write_result", start_method=method, **options)
     assert sorted(path.read_text().split()) == ["0", "1", "2", "atexit", "supervisor"]
+
+
+@pytest.mark.parametrize("thread", ["executor", "daemon"])
+def test_workers_exit_cleanly_if_another_thread_runs_the_pool(
+    run_python: RunPython, tmp_path: Path, thread: str
+) -> None:
+    script = """
+        import atexit, signal, sys, threading, warnings, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
+
+        def handle(value):
+            atexit.register(print, "exit function")
+            threading.Thread(target=finish).start()
+
+        def finish():
+            threading.main_thread().join()
+            print("thread, daemon:", threading.current_thread().daemon)
+
+        def run_forever():
+            while True:
+                pool.run()
+
+        signal.alarm(30)  # End the process if it hangs.
+        warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+        q = mpqueue.Queue(sys.argv[1])
+        q.put(b"job")
+        pool = mpqueue.WorkerPool(q, handle, processes=1, start_method="fork")
+        if sys.argv[2] == "executor":
+            ThreadPoolExecutor().submit(pool.run, until_empty=True).result()
+        else:
+            threading.Thread(target=run_forever, daemon=True).start()
+            q.join()
+        """
+    output = run_python(script, tmp_path / "spool", thread)
+    assert output == "thread, daemon: False\nexit function\n"
