@@ -113,7 +113,7 @@ static void expire_kept(struct mpq_queue *queue, uint64_t oldest)
 
 /* Unlinks a freed segment's name a second time. A stalled producer may create a file with that name
  * after the first unlink but before oldest_generation advances. Either that producer sees the new
- * oldest_generation and removes its file (log/segment.c), or this call removes the file. */
+ * oldest_generation and removes its file (log/segment_prepare.c), or this call removes it. */
 static void unlink_again(struct mpq_queue *queue, uint64_t generation)
 {
     char name[MPQ_NAME_MAX];

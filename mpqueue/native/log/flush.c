@@ -40,6 +40,7 @@
 #include "log/flush_timer.h"
 #include "log/frame.h"
 #include "log/segment.h"
+#include "log/segment_prepare.h"
 #include "log/watermark.h"
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)

@@ -1,17 +1,9 @@
-/* segment.c - Name, map and prepare segment files.
+/* segment.c - Name and map segment files, and count them against max_segments.
  *
- * The ring is the control file's table of segments, indexed by generation. A preparer is a member
- * that sets up a segment before it is used. Holding no lock, it marks the ring entry PREPARING,
- * creates or reuses a file under a temporary name, and syncs the header. It then links the file
- * to its final name, syncs the directory and marks the entry PREPARED.
+ * The ring is the control file's table of segments, indexed by generation. A roll record is written
+ * into a segment when the tail moves into it. Each handle keeps a table of its mappings.
  *
- * I1. A segment's header and name are durable before the tail moves into it.
- * I2. If preparers race, the first link() wins and the others delete their own files. Only
- *     reclamation removes the name of a segment that is in use.
- * I3. A dead preparer's entry is taken over. If a live preparer takes too long, waiters prepare
- *     their own files.
- *
- * Model: tests/models/spin/segment.pml. */
+ * I1. A mapping is unmapped only when its last reference is released. */
 #include "log/segment.h"
 
 #include <errno.h>
@@ -25,13 +17,11 @@
 #include "base/names.h"
 #include "shm/control.h"
 #include "shm/handle.h"
-#include "shm/member.h"
 #include "shm/meta.h"
 #include "shm/sigbus.h"
-#include "shm/wait.h"
 
-#define PREPARER_TIMEOUT_NS (500 * MPQ_MS)
 #define BACKLOG_SEGMENTS 16u
+#define CACHED_NS (5000 * MPQ_MS) /* well below the 30 s after which Linux writes a dirty page */
 /* The limit on the total size of the segments that a handle keeps in its resident set. A queue
  * without a backlog cycles through four segment files, and at the default size all four fit. */
 #define RESIDENT_BYTES (64u << 20)
@@ -57,7 +47,7 @@ bool mpq_segment_parse_name(const char *name, uint64_t *generation)
 
 /* ---- headers and roll records */
 
-static uint64_t segment_hash(const struct mpq_segment_header *header, uint64_t hash_seed)
+uint64_t mpq_segment_header_hash(const struct mpq_segment_header *header, uint64_t hash_seed)
 {
     return mpq_xxh64(header, offsetof(struct mpq_segment_header, hash), hash_seed);
 }
@@ -72,7 +62,7 @@ static uint64_t size_in_header(const struct mpq_queue *queue, const uint8_t *bas
         memcpy(&header, base + offsets[i], sizeof header);
         if (header.magic == MPQ_SEGMENT_MAGIC && header.generation == generation &&
             memcmp(header.uuid, queue->uuid, 16) == 0 &&
-            header.hash == segment_hash(&header, queue->hash_seed))
+            header.hash == mpq_segment_header_hash(&header, queue->hash_seed))
             return header.bytes;
     }
     return 0;
@@ -359,10 +349,14 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
     /* A reused mapping remembers which pages were prefaulted. Discard that record if the kernel has
      * probably written the pages to disk, because the next store to such a page faults again. That
      * is likely if the file's previous generation was flushed or was part of a long backlog. */
-    if (mapping_reused &&
-        (MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) >= segment->generation ||
-         generation - segment->generation > BACKLOG_SEGMENTS))
+    const bool dirty =
+        mapping_reused &&
+        MPQ_POSITION_GEN(mpq_load(queue->control->durable_position)) < segment->generation &&
+        generation - segment->generation <= BACKLOG_SEGMENTS;
+    if (mapping_reused && !dirty)
         memset(segment->prefaulted, 0, sizeof segment->prefaulted);
+    segment->cached_until_ns = dirty ? segment->mapped_at_ns + CACHED_NS : 0;
+    segment->mapped_at_ns = io->monotonic_ns(io);
     segment->generation = generation;
     segment->flushed_before = false;
     segment->inherited_end = mapping_reused ? UINT64_MAX : used_bytes(queue, generation);
@@ -438,7 +432,7 @@ struct mpq_segment *mpq_segment_acquire(struct mpq_queue *queue, uint64_t genera
     return segment;
 }
 
-/* ---- preparing segment files before they are used */
+/* ---- counting segments */
 
 uint64_t mpq_ring_used(const struct mpq_queue *queue, uint64_t generation)
 {
@@ -464,268 +458,6 @@ bool mpq_ring_has_space(const struct mpq_queue *queue, uint64_t generation)
     return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) - 1;
 }
 
-/* Returns true if the consumer may copy items into segment `generation`, as compaction does. Such
- * copies may use two spare segments beyond the producers' limit. One spare is enough to compact a
- * half-empty segment. The second is needed if a crash has wasted part of the first. */
-static bool spare_available(const struct mpq_queue *queue, uint64_t generation)
-{
-    return mpq_ring_used(queue, generation) <= (uint64_t)mpq_load(queue->control->max_segments) + 1;
-}
-
-static void preparing_name(struct mpq_queue *queue, char name[MPQ_NAME_MAX])
-{
-    static _Atomic uint32_t serial; /* makes names unique within this process */
-    snprintf(name, MPQ_NAME_MAX, "preparing-%llu-%u", (unsigned long long)queue->incarnation,
-             atomic_fetch_add(&serial, 1));
-}
-
-/* Deletes the directory entry if it is the temporary file of a dead preparer. */
-static int remove_if_orphaned(void *argument, const char *name)
-{
-    struct mpq_queue *queue = argument;
-    unsigned long long incarnation;
-    if (sscanf(name, "preparing-%llu-", &incarnation) == 1 &&
-        mpq_name_kind(name) == MPQ_NAME_NEW_SEGMENT && mpq_member_is_dead(queue, incarnation))
-        (void)queue->io->unlink(queue->io, mpq_dir_fd(queue), name);
-    return 0;
-}
-
-/* Renames a file that was kept for reuse to `name`. Returns its descriptor, or -1 if none is
- * usable. */
-static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *name)
-{
-    struct mpq_control *control = queue->control;
-    mpq_io *io = queue->io;
-    uint64_t oldest = mpq_load(control->oldest_generation);
-    if (queue->weak_lock || bytes != queue->segment_size)
-        return -1;
-    for (uint64_t back = 1; back <= MPQ_KEPT_RANGE && back <= oldest; back++) {
-        uint64_t generation = oldest - back;
-        struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-        uint64_t state = atomic_load(&entry->state);
-        if (MPQ_STATE_CODE(state) != MPQ_RING_KEPT || mpq_load(entry->generation) != generation)
-            continue;
-        if (!atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY)))
-            continue;
-        char kept[MPQ_NAME_MAX];
-        mpq_segment_name(generation, kept);
-        /* Do not reuse a trimmed file, because writing to one of its holes could fail on a full
-         * disk. */
-        const bool allocated = mpq_segment_trimmed_bytes(queue, generation) == 0;
-        if (io->rename(io, mpq_dir_fd(queue), kept, name) != 0)
-            continue;
-        int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR, 0);
-        struct stat now;
-        /* Reuse the file only if MPQ_BYTE_VIEWS can be locked. The lock fails while any process,
-         * such as a forked child, still has zero-copy views of the file. */
-        if (fd >= 0 && allocated && io->lock(io, fd, F_WRLCK, MPQ_BYTE_VIEWS, 1) == 0 &&
-            io->fstat(io, fd, &now) == 0 && (uint64_t)now.st_size == bytes &&
-            (uint64_t)now.st_blocks * 512 >= bytes &&
-            io->lock(io, fd, F_UNLCK, MPQ_BYTE_VIEWS, 1) == 0)
-            return fd;
-        if (fd >= 0)
-            io->close(io, fd);
-        (void)io->unlink(io, mpq_dir_fd(queue), name);
-        mpq_store(entry->bytes, 0);
-    }
-    return -1;
-}
-
-static mpq_status create_file(struct mpq_queue *queue, uint64_t bytes, const char *name, int *out,
-                              struct mpq_error *error)
-{
-    mpq_io *io = queue->io;
-    int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
-    if (fd < 0)
-        return mpq_fail_errno(error, "%s: cannot create a segment file", queue->path);
-    struct stat now;
-    if (io->chmod(io, fd, mpq_file_mode(queue)) != 0 || io->allocate(io, fd, bytes) != 0 ||
-        io->fstat(io, fd, &now) != 0)
-        goto failed;
-    if ((uint64_t)now.st_blocks * 512 < bytes) { /* The filesystem did not reserve the blocks. */
-        errno = ENOSPC;
-        goto failed;
-    }
-    *out = fd;
-    return MPQ_OK;
-failed:;
-    mpq_status status = mpq_fail_errno(error, "%s: cannot allocate a segment of %llu bytes",
-                                       queue->path, (unsigned long long)bytes);
-    io->close(io, fd);
-    (void)io->unlink(io, mpq_dir_fd(queue), name);
-    return status;
-}
-
-/* Writes the headers through a mapping, so that msync can flush only these pages. A reused file
- * may have many other dirty pages with obsolete data. */
-static int store_header(mpq_io *io, int fd, const struct mpq_segment_header *header,
-                        const struct mpq_meta_slot *meta)
-{
-    uint8_t *base = io->map(io, fd, MPQ_SEGMENT_FIRST, true);
-    if (base == NULL)
-        return -1;
-    /* Disable readahead. It would fill the page cache with the file's unwritten pages, and
-     * data_end() would then report them as data, so that a new file would look like a used one. */
-    (void)io->advise(io, base, MPQ_SEGMENT_FIRST, MADV_RANDOM);
-    const uint64_t hash = mpq_xxh64(meta, MPQ_META_SNAPSHOT_BYTES, 0);
-    uint8_t *const copies[2] = {base + MPQ_SEGMENT_HEADER_A, base + MPQ_SEGMENT_HEADER_B};
-    for (int i = 0; i < 2; i++) {
-        uint8_t *snapshot = copies[i] + MPQ_META_SNAPSHOT_OFFSET;
-        memcpy(copies[i], header, sizeof *header);
-        memcpy(snapshot, meta, MPQ_META_SNAPSHOT_BYTES);
-        memcpy(snapshot + MPQ_META_SNAPSHOT_BYTES, &hash, sizeof hash);
-    }
-    int rc = io->msync(io, base, MPQ_SEGMENT_FIRST);
-    int saved = errno;
-    io->unmap(io, base, MPQ_SEGMENT_FIRST);
-    errno = saved;
-    return rc;
-}
-
-/* Writes the header, links the file to its final name, and sets *installed_bytes to the size of the
- * file with that name.
- *
- * If this preparer is slow, other members may meanwhile have prepared, used and reclaimed the same
- * generation. *installed_bytes is then 0, and the late file must be removed. This function checks
- * oldest_generation after linking, and reclamation looks for the file after advancing
- * oldest_generation, so at least one of them removes it. */
-static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generation, uint64_t bytes,
-                               const char *name, uint64_t *installed_bytes, struct mpq_error *error)
-{
-    mpq_io *io = queue->io;
-    struct mpq_segment_header header;
-    memset(&header, 0, sizeof header);
-    header.magic = MPQ_SEGMENT_MAGIC;
-    header.version = MPQ_FORMAT_VERSION;
-    header.first_offset = MPQ_SEGMENT_FIRST;
-    memcpy(header.uuid, queue->uuid, 16);
-    header.generation = generation;
-    header.bytes = bytes;
-    header.hash = segment_hash(&header, queue->hash_seed);
-    char final[MPQ_NAME_MAX];
-    mpq_segment_name(generation, final);
-    struct stat now;
-    struct mpq_meta_slot meta;
-    const mpq_status read = mpq_meta_read(queue, &meta, error);
-    if (read != MPQ_OK)
-        return read;
-    if (store_header(io, fd, &header, &meta) != 0)
-        return mpq_fail_errno(error, "%s: cannot write the header of segment %llu", queue->path,
-                              (unsigned long long)generation);
-    const bool linked = io->link(io, mpq_dir_fd(queue), name, final) == 0;
-    if (!linked && errno != EEXIST)
-        return mpq_fail_errno(error, "%s: cannot link segment %llu into place", queue->path,
-                              (unsigned long long)generation);
-    if (generation < atomic_load(&queue->control->oldest_generation)) {
-        if (linked)
-            (void)io->unlink(io, mpq_dir_fd(queue), final);
-        *installed_bytes = 0;
-        return MPQ_OK;
-    }
-    if (io->stat(io, mpq_dir_fd(queue), final, &now) != 0) {
-        *installed_bytes = 0;
-        /* Another preparer linked its file first, and that file has since been reclaimed. */
-        if (errno == ENOENT)
-            return MPQ_OK;
-        return mpq_fail_errno(error, "%s: cannot stat %s", queue->path, final);
-    }
-    if (io->sync(io, mpq_dir_fd(queue)) != 0) {
-        int saved = errno;
-        mpq_poison(queue, saved, MPQ_STAGE_DIRECTORY);
-        return mpq_fail_flush(queue, "the directory", saved, error);
-    }
-    *installed_bytes = (uint64_t)now.st_size;
-    return MPQ_OK;
-}
-
-/* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
- * sequence numbers of its items. Call this only after the segment file exists, because recovery
- * takes the raised marks as proof that the file was created, and treats its absence as a loss. */
-static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
-                                         const struct mpq_call *call, struct mpq_error *error)
-{
-    struct mpq_control *control = queue->control;
-    const uint64_t ahead = 4 * (queue->segment_size / MPQ_FRAME_ALIGN / 2) + MPQ_BATCH_MAX;
-    uint64_t seq_bound = 0, generation_bound = 0;
-    struct mpq_tail_snapshot tail;
-    if (!mpq_tail_read_verified(control, &tail))
-        return mpq_fail_overwritten(queue, error);
-    if (tail.next_seq + ahead > mpq_load(control->seq_high_water))
-        seq_bound = tail.next_seq + ahead + MPQ_SEQ_BLOCK;
-    if (generation >= mpq_load(control->generation_high_water))
-        generation_bound = generation + MPQ_GENERATION_BLOCK;
-    return seq_bound == 0 && generation_bound == 0
-               ? MPQ_OK
-               : mpq_raise_high_water_marks(queue, seq_bound, generation_bound, call, error);
-}
-
-static mpq_status build(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                        const struct mpq_call *call, struct mpq_error *error)
-{
-    struct mpq_control *control = queue->control;
-    mpq_io *io = queue->io;
-    char name[MPQ_NAME_MAX];
-    preparing_name(queue, name);
-    mpq_status status = mpq_check_files_exist(queue, error);
-    if (status != MPQ_OK)
-        return status;
-    /* Delete the temporary files of members that died while preparing a segment. Recovery also
-     * deletes them, but it does not run while any process has the queue open. */
-    (void)io->list(io, mpq_dir_fd(queue), remove_if_orphaned, queue);
-    int fd = reuse_kept_file(queue, bytes, name);
-    bool reused = fd >= 0;
-    if (!reused)
-        status = create_file(queue, bytes, name, &fd, error);
-    if (status != MPQ_OK)
-        return status;
-    uint64_t installed_bytes = bytes;
-    status = install_file(queue, fd, generation, bytes, name, &installed_bytes, error);
-    io->close(io, fd);
-    (void)io->unlink(io, mpq_dir_fd(queue), name);
-    if (status == MPQ_OK && installed_bytes != 0)
-        status = raise_high_water_marks(queue, generation, call, error);
-    if (status != MPQ_OK || installed_bytes == 0)
-        return status;
-    atomic_fetch_add_explicit(reused ? &control->segments_reused : &control->segments_made, 1,
-                              memory_order_relaxed);
-    struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    uint64_t state = atomic_load(&entry->state);
-    while (MPQ_STATE_CODE(state) != MPQ_RING_PREPARED ||
-           mpq_load(entry->generation) != generation) {
-        /* If the segment was used and reclaimed in the meantime, leave its ring entry unchanged. */
-        if (generation < atomic_load(&control->oldest_generation) ||
-            (MPQ_STATE_CODE(state) == MPQ_RING_KEPT && mpq_load(entry->generation) == generation))
-            break;
-        mpq_store(entry->bytes, installed_bytes);
-        mpq_store(entry->freed_at, 0);
-        mpq_store(entry->generation, generation);
-        /* SYNC prepared: this release pairs with the acquire in mpq_ring_ready. */
-        if (atomic_compare_exchange_strong(&entry->state, &state,
-                                           MPQ_STATE(queue->incarnation, MPQ_RING_PREPARED)))
-            break;
-    }
-    return MPQ_OK;
-}
-
-static bool acquire_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry,
-                          uint64_t generation)
-{
-    uint64_t state = atomic_load(&entry->state);
-    unsigned code = MPQ_STATE_CODE(state);
-    if (code == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation)
-        return false; /* Another member has just prepared the segment. */
-    if (code == MPQ_RING_PREPARING && !mpq_member_is_dead(queue, MPQ_STATE_INC(state)))
-        return false;
-    return atomic_compare_exchange_strong(&entry->state, &state,
-                                          MPQ_STATE(queue->incarnation, MPQ_RING_PREPARING));
-}
-
-static void release_entry(struct mpq_queue *queue, struct mpq_ring_entry *entry)
-{
-    uint64_t state = MPQ_STATE(queue->incarnation, MPQ_RING_PREPARING);
-    (void)atomic_compare_exchange_strong(&entry->state, &state, MPQ_STATE(0, MPQ_RING_EMPTY));
-}
-
 /* The error message counts preallocated empty segments separately, because they count toward the
  * limit but may be too small for the item. */
 mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
@@ -745,52 +477,4 @@ mpq_status mpq_fail_ring_full(struct mpq_queue *queue, uint64_t generation, uint
     if (error != NULL)
         error->reason = MPQ_FULL_RING;
     return MPQ_FULL;
-}
-
-static mpq_status prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes, bool spare,
-                          const struct mpq_call *call, struct mpq_error *error)
-{
-    MPQ_ASSERT_MAY_SLEEP(queue);
-    struct mpq_control *control = queue->control;
-    struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    uint64_t deadline = 0;
-    for (;;) {
-        if (mpq_ring_ready(queue, generation) && (spare || !mpq_ring_is_spare(queue, generation)))
-            return MPQ_OK;
-        if (!(spare ? spare_available : mpq_ring_has_space)(queue, generation))
-            return mpq_fail_ring_full(queue, generation, bytes, error);
-        uint64_t now = queue->io->monotonic_ns(queue->io);
-        if (deadline == 0)
-            deadline = now + PREPARER_TIMEOUT_NS;
-        bool owned = acquire_entry(queue, entry, generation);
-        if (owned || now >= deadline) {
-            mpq_status status = build(queue, generation, bytes, call, error);
-            if (owned && status != MPQ_OK)
-                release_entry(queue, entry);
-            mpq_wake(queue, &control->segment_event, &control->segment_waiting);
-            return status;
-        }
-        struct mpq_waiter waiter = mpq_wait_arm(&control->segment_event, &control->segment_waiting);
-        if (mpq_ring_ready(queue, generation))
-            return MPQ_OK;
-        const struct mpq_call unbounded = {UINT64_MAX, call->check, call->arg};
-        mpq_status status = mpq_wait_sleep(queue, &waiter, &unbounded, 20 * MPQ_MS, error);
-        if (status != MPQ_OK)
-            return status;
-    }
-}
-
-mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                               const struct mpq_call *call, struct mpq_error *error)
-{
-    return prepare(queue, generation, bytes, false, call, error);
-}
-
-mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                                     const struct mpq_call *call, struct mpq_error *error)
-{
-    /* Mark the segment as spare before it exists, so that producers cannot start using it. */
-    if (!mpq_ring_has_space(queue, generation))
-        mpq_atomic_max(&queue->control->spare_generation, generation);
-    return prepare(queue, generation, bytes, true, call, error);
 }

@@ -1,4 +1,4 @@
-/* segment.h - Segment files: naming, mapping, preparation and the segment ring. */
+/* segment.h - Segment files: naming, mapping and the segment ring. */
 #ifndef MPQ_LOG_SEGMENT_H
 #define MPQ_LOG_SEGMENT_H
 
@@ -39,6 +39,7 @@ void mpq_segments_evict_all(struct mpq_queue *queue);
 
 /* Drops the mappings of segments that were reclaimed and not kept for reuse. */
 void mpq_segments_evict_freed(struct mpq_queue *queue);
+uint64_t mpq_segment_header_hash(const struct mpq_segment_header *header, uint64_t hash_seed);
 mpq_status mpq_segment_header_check(struct mpq_queue *queue, const uint8_t *base, uint64_t bytes,
                                     uint64_t generation);
 void mpq_roll_write(struct mpq_queue *queue, struct mpq_segment *segment,
@@ -61,17 +62,6 @@ bool mpq_segment_is_sparse(struct mpq_queue *queue, uint64_t generation);
 /* Returns trimmed_bytes from the roll record, or 0 if that is unreadable. The file is not mapped,
  * because reading a hole through a mapping can raise SIGBUS. */
 uint64_t mpq_segment_trimmed_bytes(struct mpq_queue *queue, uint64_t generation);
-
-/* Ensures that the segment is ready for use, preparing a file of `bytes` bytes if necessary. A
- * segment that was already prepared keeps its size, which may be smaller. This can block, so the
- * caller must hold no locks. Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no
- * further segment. */
-mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                               const struct mpq_call *call, struct mpq_error *error);
-
-/* Like mpq_segment_prepare, but may use the spare segments reserved for copies of items. */
-mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
-                                     const struct mpq_call *call, struct mpq_error *error);
 
 /* Returns how many bytes of a detached segment count toward max_segments. A detached segment is one
  * that stays on disk for its held items while later segments are reclaimed. */
@@ -109,7 +99,7 @@ static inline struct mpq_ring_entry *mpq_ring_at(const struct mpq_queue *queue, 
 static inline bool mpq_ring_ready(const struct mpq_queue *queue, uint64_t generation)
 {
     const struct mpq_ring_entry *entry = mpq_ring_at(queue, generation);
-    /* SYNC prepared: this acquire pairs with the release in build() in segment.c. */
+    /* SYNC prepared: this acquire pairs with the release in build() in segment_prepare.c. */
     uint64_t state = atomic_load_explicit(&entry->state, memory_order_acquire);
     return MPQ_STATE_CODE(state) == MPQ_RING_PREPARED && mpq_load(entry->generation) == generation;
 }

@@ -2,7 +2,9 @@
  *
  * A store to a page of a new segment causes a page fault, and so does the first store after each
  * flush. One pwrite() replaces hundreds of these faults. It writes to the same page cache as the
- * mapping, so flushing and recovery are the same for both.
+ * mapping, so flushing and recovery are the same for both. A reused file whose pages are still
+ * cached is written through the mapping, because the body can then be copied and hashed in one
+ * pass.
  *
  * The kernel caches a large write in large folios, which are groups of pages that are written to
  * disk together. Such a file should not be reused for small items, because every flush would then
@@ -17,6 +19,8 @@
 #include <fcntl.h>
 #include <string.h>
 
+#include "base/checksum.h"
+#include "base/linux.h"
 #include "base/names.h"
 #include "log/flush.h"
 #include "log/segment.h"
@@ -57,10 +61,31 @@ static bool write_to_file(struct mpq_queue *queue, const struct mpq_segment *seg
     return written;
 }
 
-void mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const void *body, size_t length)
+static void prefault(const struct mpq_segment *segment, uint64_t offset, size_t length)
 {
-    mpq_atomic_max(&queue->control->large_body_generation, segment->generation);
-    if (!write_to_file(queue, segment, offset, body, length))
-        memcpy(segment->base + offset, body, length);
+    /* madvise needs alignment to the host's page size, which is at most 64 KiB. */
+    const uint64_t from = offset & ~(uint64_t)0xffff;
+    mpq_prefault_for_write(segment->io, segment->base + from, offset + length - from);
+}
+
+uint64_t mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                        const struct mpq_item_in *item, uint64_t seed)
+{
+    uint8_t *const stored = segment->base + offset;
+    const uint64_t body_offset = offset + item->ext_length;
+    bool written = item->length == 0;
+    if (item->ext_length != 0)
+        memcpy(stored, item->ext, item->ext_length);
+    if (item->length >= MPQ_LARGE_BODY_BYTES) {
+        mpq_atomic_max(&queue->control->large_body_generation, segment->generation);
+        if (queue->io->monotonic_ns(queue->io) < segment->cached_until_ns)
+            prefault(segment, body_offset, item->length);
+        else
+            written = write_to_file(queue, segment, body_offset, item->body, item->length);
+    }
+    if (!written && item->ext_length == 0)
+        return mpq_xxh64_copy(stored, item->body, item->length, seed);
+    if (!written)
+        memcpy(segment->base + body_offset, item->body, item->length);
+    return mpq_xxh64(stored, (size_t)item->ext_length + item->length, seed);
 }

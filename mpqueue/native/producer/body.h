@@ -5,8 +5,8 @@
 #include "include/mpq.h"
 #include "shm/handle.h"
 
-/* Bodies of at least this size are written with pwrite(), because the system calls then cost less
- * than the page faults that they avoid. */
+/* Bodies of at least this size are usually written with pwrite(), because the system calls then
+ * cost less than the page faults that they avoid. */
 #define MPQ_LARGE_BODY_BYTES (64u << 10)
 
 /* The unit in which a larger body is written if the put will wait for the disk. Test builds use a
@@ -15,9 +15,10 @@
 #define MPQ_BODY_PIECE_BYTES (1u << 20)
 #endif
 
-/* Stores `length` bytes at `offset` in a segment. The caller has claimed that range, has armed a
- * SIGBUS guard and does not hold the header lock. */
-void mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
-                    const void *body, size_t length);
+/* Stores an item's extension and body at `offset` in a segment, and returns the checksum of the
+ * stored bytes. The caller has claimed that range, has armed a SIGBUS guard and does not hold the
+ * header lock. */
+uint64_t mpq_body_store(struct mpq_queue *queue, struct mpq_segment *segment, uint64_t offset,
+                        const struct mpq_item_in *item, uint64_t seed);
 
 #endif

@@ -179,8 +179,8 @@ void mpq_prefault_ahead(struct mpq_queue *queue, const struct mpq_claim *claim)
     const uint64_t bit = 1ULL << chunk % 64;
     if (MPQ_LIKELY((*word & bit) != 0))
         return;
-    /* Do not prefault after a large body. The next body is probably large too, and large bodies are
-     * not written through the mapping. */
+    /* Do not prefault after a large body. The next body is probably large too, and mpq_body_store()
+     * decides for itself which pages it needs. */
     if (((const struct mpq_frame *)(void *)(segment->base + claim->offset))->length >=
         MPQ_LARGE_BODY_BYTES)
         return;
@@ -552,18 +552,10 @@ MPQ_NOINLINE void mpq_claim_write(struct mpq_queue *queue, const struct mpq_item
          * may modify the caller's buffer during the copy. */
         const uint64_t seed = mpq_body_seed(mpq_header_seed(queue->hash_seed, generation, offset),
                                             claim->first_seq + i);
-        if (MPQ_LIKELY(item->ext_length == 0 && item->length < MPQ_LARGE_BODY_BYTES)) {
-            frame->body_hash = mpq_xxh64_copy(body, item->body, item->length, seed);
-        } else {
-            if (item->ext_length != 0)
-                memcpy(body, item->ext, item->ext_length);
-            if (item->length >= MPQ_LARGE_BODY_BYTES)
-                mpq_body_store(queue, claim->segment, offset + MPQ_FRAME_HEADER + item->ext_length,
-                               item->body, item->length);
-            else if (item->length != 0)
-                memcpy(body + item->ext_length, item->body, item->length);
-            frame->body_hash = mpq_xxh64(body, (size_t)item->ext_length + item->length, seed);
-        }
+        frame->body_hash =
+            MPQ_LIKELY(item->ext_length == 0 && item->length < MPQ_LARGE_BODY_BYTES)
+                ? mpq_xxh64_copy(body, item->body, item->length, seed)
+                : mpq_body_store(queue, claim->segment, offset + MPQ_FRAME_HEADER, item, seed);
         offset += extent_of(item);
     }
 }

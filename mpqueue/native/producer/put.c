@@ -20,6 +20,7 @@
 #include "log/flush.h"
 #include "log/segment.h"
 #include "log/segment_delete.h"
+#include "log/segment_prepare.h"
 #include "producer/claim.h"
 #include "producer/dedup.h"
 

@@ -21,6 +21,10 @@ struct mpq_segment {
     /* True if the file's last page had never been written when the file was mapped, as is the case
      * for a newly created file. */
     bool is_new_file;
+    uint64_t mapped_at_ns; /* monotonic time at which the mapping got its current generation */
+    /* Until this time, the pages of a reused file are probably still cached from its previous
+     * generation. The value is 0 for any other file. */
+    uint64_t cached_until_ns;
     /* The frames that already existed when this handle mapped the file end at or before this
      * offset. The first flush writes them again if they are not yet durable. */
     uint64_t inherited_end;

@@ -103,7 +103,7 @@ BUGS = (
     ),
     Bug(
         "a new segment's name is not synced",
-        "log/segment.c",
+        "log/segment_prepare.c",
         "    if (io->sync(io, mpq_dir_fd(queue)) != 0) {\n        int saved = errno;\n",
         "    if (0) {\n        int saved = errno;\n",
         POWER,

@@ -4,10 +4,10 @@
  * reclaimed segment whose file is available for reuse.
  *
  * Step                                    Implementation in mpqueue/native
- * Take a free or abandoned ring entry     log/segment.c: mpq_segment_prepare
- * Reuse a kept file or create a file      log/segment.c
- * Write the header, link the file, sync   log/segment.c (the first link wins)
- * Mark the entry as PREPARED              log/segment.c
+ * Take a free or abandoned ring entry     log/segment_prepare.c
+ * Reuse a kept file or create a file      log/segment_prepare.c
+ * Write the header, link the file, sync   log/segment_prepare.c (the first link wins)
+ * Mark the entry as PREPARED              log/segment_prepare.c
  * Move the tail to the next segment       producer/claim.c (atomic under the header lock)
  * Keep or delete the oldest segment       ack/reclaim.c
  *

@@ -150,6 +150,34 @@ static void files_with_large_bodies_are_reused_only_if_they_are_never_flushed(vo
     CHECK(segments_reused_under(MPQ_DURABILITY_NONE) != 0);
 }
 
+static uint64_t now_ns;
+
+static uint64_t stopped_clock(mpq_io *table)
+{
+    (void)table;
+    return now_ns;
+}
+
+static void only_a_recently_used_file_is_written_through_the_mapping(void)
+{
+    struct mpq_error error;
+    now_ns = mpq_io_system.monotonic_ns(&mpq_io_system);
+    start(MPQ_DURABILITY_NONE);
+    io.monotonic_ns = stopped_clock;
+    uint8_t value = 0;
+    do {
+        CHECK(++value != 0);
+        memset(body, value, sizeof body);
+        large_writes = 0;
+        put_and_expect(value);
+        CHECK_STATUS(mpq_consumer_sync(consumer, &error), MPQ_OK, error);
+    } while (large_writes != 0);
+    now_ns += 60000 * MPQ_MS;
+    put_and_expect(value);
+    CHECK_EQ(large_writes, 1);
+    end();
+}
+
 int main(void)
 {
     RUN(the_checksum_covers_the_stored_bytes_if_the_source_changes);
@@ -157,5 +185,6 @@ int main(void)
     RUN(writeback_starts_early_only_if_the_put_waits_for_the_disk);
     RUN(a_truncated_segment_is_not_extended);
     RUN(files_with_large_bodies_are_reused_only_if_they_are_never_flushed);
+    RUN(only_a_recently_used_file_is_written_through_the_mapping);
     return 0;
 }

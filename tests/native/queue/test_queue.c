@@ -6,6 +6,7 @@
 #include "shm/handle.h"
 #include "log/frame.h"
 #include "log/segment.h"
+#include "log/segment_prepare.h"
 #include "ack/inflight.h"
 #include "ack/recount.h"
 

@@ -1,0 +1,18 @@
+/* segment_prepare.h - Create or reuse a segment file before the tail moves into it. */
+#ifndef MPQ_LOG_SEGMENT_PREPARE_H
+#define MPQ_LOG_SEGMENT_PREPARE_H
+
+#include "shm/handle.h"
+
+/* Ensures that the segment is ready for use, preparing a file of `bytes` bytes if necessary. A
+ * segment that was already prepared keeps its size, which may be smaller. This can block, so the
+ * caller must hold no locks. Returns MPQ_FULL with reason MPQ_FULL_RING if max_segments allows no
+ * further segment. */
+mpq_status mpq_segment_prepare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
+                               const struct mpq_call *call, struct mpq_error *error);
+
+/* Like mpq_segment_prepare, but may use the spare segments reserved for copies of items. */
+mpq_status mpq_segment_prepare_spare(struct mpq_queue *queue, uint64_t generation, uint64_t bytes,
+                                     const struct mpq_call *call, struct mpq_error *error);
+
+#endif
