@@ -237,10 +237,11 @@ class Forwarder:
                 with suppress(MpqueueError):
                     self.dead = self._queue.stats().dead_items - dead_before
                 if self.missing:
+                    how = " without --strict" if self._strict else ""
                     self._warn(
                         f"{self._sink.name}: the sink still lacks up to "
-                        f"{count(self.missing, 'acked item')}; run again before the queue's retain "
-                        "period ends, to resend them or count them as lost"
+                        f"{count(self.missing, 'acked item')}; run again{how} before the queue's "
+                        "retain period ends, to resend them or count them as lost"
                     )
 
     def check(self) -> Offset | None:

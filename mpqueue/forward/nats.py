@@ -46,6 +46,7 @@ from mpqueue.forward.nats_errors import (
     count_accepted,
     sink_error,
 )
+from mpqueue.forward.nats_limits import Limits
 from mpqueue.forward.nats_receipt import (
     REMOVED_MODULUS,
     Receipt,
@@ -122,6 +123,7 @@ class NatsSubject:
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
         self._running: Servers
+        self._limits = Limits()
         self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = _NO_OFFSET
@@ -258,8 +260,10 @@ class NatsSubject:
         if self._clustered and self._leader not in ("", leader):
             # Force a reconnection, because only a new connection checks the stream for gaps.
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
-        self._leader = leader
+        checked_before, self._leader = bool(self._leader), leader
         await self._running.refresh(found.cluster if self._clustered else None)
+        if self._limits.update(settings, self._running.version) and checked_before:
+            raise SinkUnavailable(f"a limit of the stream {self._stream} was lowered")
         if self._clustered and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
@@ -275,7 +279,9 @@ class NatsSubject:
                 # Make the next connection treat missing messages as possibly lost.
                 await self._running.await_all()
                 refusal = SinkRefused(f"{weakness}, or pass --allow-weak")
-                refusal._distrust = partial(without_survivor, self._running.ids)
+                refusal._distrust = partial(
+                    without_survivor, self._limits.to_revoke(self._running.ids)
+                )
                 raise refusal
             self._running.check_answered()
         self._trusts_removals = self._options.allow_weak and self._readers_remove
@@ -346,15 +352,18 @@ class NatsSubject:
         removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
-        running = hash_servers(self._running.ids)
+        running = hash_servers(self._limits.to_save(self._running.ids))
         return Receipt(seq, reordered, self._created, running, repairing, removed).pack()
+
+    def _has_survivor(self, saved: Receipt) -> bool:
+        return saved.has_survivor(self._limits.to_trust(self._running.ids))
 
     def _may_have_lost(self, saved: Receipt) -> bool:
         """Return whether a restart since the receipt was saved may have lost confirmed messages."""
         drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
         # A negative receipt without servers says nothing about this stream, so assume a restart.
         checked = bool(saved.servers) or self.receipt < 0
-        restarted = checked and not saved.has_survivor(self._running.ids)
+        restarted = checked and not self._has_survivor(saved)
         return restarted and not (drained or self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
@@ -478,7 +487,7 @@ class NatsSubject:
                 limits.append((_NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = not saved.has_survivor(self._running.ids)
+        restarted = not self._has_survivor(saved)
         restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
@@ -557,14 +566,18 @@ class NatsSubject:
         """
         if (choice := self._acked()) is None:
             leader = ", a change of leader" if self._clustered else ""
-            raise SinkRefused(
+            refusal = SinkRefused(
                 f"messages on {self._subject} may be missing from the stream {self._stream}, and "
                 "the forwarder cannot tell whether a reader removed them or the server lost them. "
-                f"This happens after a server restart{leader}, a rollback, a period with an unsafe "
-                "stream setting, or a switch to another sink and back. Nothing was sent or acked. "
+                f"This happens after a server restart{leader}, a rollback, a lowered limit, a "
+                "period with an unsafe stream setting, or a switch to another sink and back. "
+                "Nothing was sent or acked. "
                 "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
                 "to send the acked items again and count those that are no longer stored as lost"
             )
+            if self._limits.can_evict:  # Restoring the previous limit must not hide the loss.
+                refusal._distrust = partial(without_survivor, None)
+            raise refusal
         return choice == "resend"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:

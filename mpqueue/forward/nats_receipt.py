@@ -13,9 +13,9 @@ following is enough. If there is none, the operator must choose whether to resen
 - `removed` shows that no message has disappeared from the stream since then.
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
-The sink needs the same evidence in two other cases. One is that it has refused the stream because
-of an unsafe setting, such as `max_age`. The other is that the queue was forwarded to
-another sink in the meantime, which replaced the receipt.
+The sink needs the same evidence in three other cases: it has refused the stream because of an
+unsafe setting, such as `max_age`; a limit was lowered (see `nats_limits`); or the queue was
+forwarded to another sink in the meantime, which replaced the receipt.
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
 message. This is safe: the sink then compares the stream with an earlier check. `drained` applies to
@@ -92,14 +92,14 @@ class Receipt(NamedTuple):
         return cls(*fields)
 
 
-def without_survivor(ids: Iterable[str], receipt: int) -> int:
+def without_survivor(ids: Iterable[str] | None, receipt: int) -> int:
     """Return `receipt`, changed so that none of the servers with these ids matches it.
 
     The next check then acts as if they had all restarted, and does not assume that readers removed
-    the missing messages.
+    the missing messages. If `ids` is None, no server at all matches the result.
     """
     saved = Receipt.unpack(receipt)
-    if not saved.has_survivor(ids):
+    if not (saved.servers if ids is None else saved.has_survivor(ids)):
         return receipt
     changed = saved._replace(servers=1).pack()  # 0 would disable the check.
     return ~changed if receipt < 0 else changed

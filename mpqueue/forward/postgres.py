@@ -129,26 +129,22 @@ _VERIFY = (
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
-# The numbers of the files of mpq_message and its partitions. A table that was never truncated or
-# rewritten has a file number equal to its OID. Such numbers are omitted, so that adding a partition
-# does not change the value.
-_FILES = (
-    "(SELECT string_agg(pg_relation_filenode(r)::text, ' ' ORDER BY r) FROM unnest("
-    "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
-    "|| 'mpq_message'::regclass::oid) AS r WHERE pg_relation_filenode(r) <> r)"
-)
+# The file number of mpq_message, or NULL if the table was never truncated or rewritten.
+_FILE = "nullif(pg_relation_filenode('mpq_message'), 'mpq_message'::regclass::oid)"
 _PARTITIONS = (
-    "(SELECT coalesce(string_agg(concat(oid, ' ', md5(pg_get_expr(relpartbound, oid))), chr(10)), "
-    "'') FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
+    "(SELECT coalesce(string_agg(concat(pg_relation_filenode(oid), ' ', "
+    "md5(pg_get_expr(relpartbound, oid))), chr(10)), '') "
+    "FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
     "WHERE isleaf AND level > 0)"
 )
-# Unlike _FILES, this value changes if a partition is added or dropped.
+# The text of a partition's bounds depends on these settings.
+_FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
 _ALL_FILES = (
     "pg_relation_filenode('mpq_message'), (SELECT string_agg(pg_relation_filenode(relid)::text, "
     "' ' ORDER BY relid) FROM pg_partition_tree('mpq_message'))"
 )
 _IDENTITY = (
-    f"concat_ws(' ', 'mpq_message'::regclass::oid, {_FILES}, "
+    f"concat_ws(' ', 'mpq_message'::regclass::oid, {_FILE}, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
     # Identify the transaction that created the table. It wrote the pg_depend row that links the
     # table to its row type, and that row is never updated.
@@ -308,11 +304,11 @@ class PostgresTables:
         queue's last row or had no rows of this queue at the previous check. `last` is the sink
         offset, which must have been read before this call.
         """
-        execute, previous = self._session.execute, self.receipt
+        previous = self.receipt
         where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
         try:
-            *found, has_rows, has_last = execute(
+            *found, has_rows, has_last = self._fetch_in_fixed_format(
                 # ORDER BY makes the server use the index instead of scanning other queues' rows.
                 f"SELECT {where}, "
                 f"(SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
@@ -320,9 +316,9 @@ class PostgresTables:
                 # in one partition would not prove that the other partitions are intact.
                 "EXISTS (SELECT FROM ONLY mpq_message WHERE (queue, epoch, seq) = (%s, %s, %s))",
                 [self._queue, self._queue, *last],
-            ).fetchone()
+            )
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            *found, has_rows, has_last = execute(f"SELECT {where}, true, false").fetchone()
+            *found, has_rows, has_last = self._fetch_in_fixed_format(f"SELECT {where}, true, false")
         # A SQL_ASCII database returns text as bytes.
         identity, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
@@ -336,6 +332,11 @@ class PostgresTables:
         same = known_table == table and not replaced
         return bool(previous) and not (same or drained_at == last[1] or has_last)
 
+    def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
+        with self._session.transaction():
+            self._session.execute(_FIXED_FORMAT)
+            return self._session.execute(query, values).fetchone()
+
     def _location_query(self) -> str:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
@@ -343,9 +344,8 @@ class PostgresTables:
         if (choice := self._acked()) is None:
             raise SinkRefused(
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, and this queue's last row does not show that it is intact, so unread "
-                "rows may have been lost. Pass --acked resend to send the acked items again, or "
-                "--acked skip if no row was lost"
+                "partitions, so unread rows may have been lost. Pass --acked resend to send the "
+                "acked items again, or --acked skip if no row was lost"
             )
         return choice == "resend"
 
@@ -401,6 +401,11 @@ class PostgresTables:
                         stored = self._stored_offsets(batch)
                     elif len(batch) > 1:
                         batch = batch[: len(batch) // 2]  # Isolate the rejected row.
+                    elif error.diag.source_function == "ExecFindPartition":
+                        # The SQLSTATE is that of a CHECK constraint, but the row is not at fault.
+                        raise SinkUnavailable(
+                            f"{_line(error)}; create that partition or a default partition"
+                        ) from error
                     else:
                         with self._watchdog.limit():
                             # Repeat the write with no rows. If that fails too, the row was not the

@@ -83,6 +83,6 @@ def _error_of(result: PGresult) -> Exception:
     for code in (f"{state[:2]}000", state):
         with contextlib.suppress(KeyError):
             kind = errors.lookup(code)
-    error = kind(text.decode(errors="replace"))
+    error = kind(text.decode(errors="replace"), info=result)
     error.sqlstate = state
     return error

@@ -3,6 +3,9 @@
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition
 without adding another with the same bounds. Any other change counts as a replacement.
 
+A partition is identified by the OID of its file, so a truncated or rewritten partition looks as if
+it had been dropped and added again.
+
 The receipt has no room for a list of partitions, so it holds the highest OID and three sums: of the
 OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
 decrease by its three values, and the checksum confirms that nothing else has changed. The summary
@@ -23,8 +26,8 @@ _MODULUS = 1 << 16
 def compare_partitions(summary: int, listing: bytes) -> tuple[int, bool]:
     """Return a new 96-bit summary, and whether a partition may have been replaced since `summary`.
 
-    `listing` has a line with the OID and the bounds of each partition. The summary of a table
-    without partitions is 0.
+    `listing` has a line with the file's OID and the bounds of each partition. The summary of a
+    table without partitions is 0.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     lines = (line.partition(b" ") for line in listing.splitlines())

@@ -282,6 +282,10 @@ class Reconciler:
         overtaken = ledger.write_off_ranges(found.overtaken)
         if (file.state.sink, file.state.name) != (state.sink, state.name):
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
+            if found.bases and not found.bases[-1].uuid:
+                # The operator chose to skip the acked items, so the records that the previous sink
+                # is known to lack will not be resent.
+                overtaken = overtaken._replace(lost=overtaken.lost + file.state.missing)
         if overtaken.lost and self._strict:
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
         foreign = found.last is not None and not self._explains(found.last, state)

@@ -565,6 +565,21 @@ def test_losses_after_spare_segments_are_counted(open_queue: OpenQueue, reboot: 
     assert run(q, sink).lost == 0
 
 
+def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(segment_size=1 << 18), MemorySink()
+    for _ in range(20):
+        q.put_many([bytes(20_000)] * 5)
+    run(q, sink)
+    del sink.records[10:]
+    with pytest.raises(forward.SinkLost):
+        run(q, sink, strict=True)
+    elsewhere = MemorySink()
+    with pytest.raises(forward.SinkLost):
+        run(q, elsewhere, name="other", acked="skip", strict=True)
+    assert run(q, elsewhere, name="other", acked="skip").lost == 90
+    assert run(q, elsewhere).lost == 0
+
+
 def test_a_retry_that_another_consumer_delayed_is_sent_in_order(open_queue: OpenQueue) -> None:
     """If later items overtook it, the item would be skipped as already sent."""
     q, sink = open_queue(), MemorySink()

@@ -11,7 +11,7 @@ import pytest
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
-from mpqueue.forward import Forwarder, SinkRefused, open_sink
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -107,6 +107,36 @@ def test_messages_that_disappear_while_a_stream_is_refused_require_a_choice(
     assert "1 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
 
 
+@pytest.mark.parametrize("connected", [False, True])
+def test_messages_that_a_lowered_limit_removed_require_a_choice(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, connected: bool
+) -> None:
+    def set_limit(limit: int) -> None:
+        config = {"subjects": ["mpq.>"], "discard": "new", "max_msgs": limit}
+        nats.call(lambda js: js.update_stream(name="mpq", **config))
+
+    def lower_once() -> None:
+        if not len(q) and not lowered:
+            lowered.append(True)
+            set_limit(2)
+            q.put(b"5")
+
+    q, lowered = open_queue(), []
+    q.put_many([b"%d" % number for number in range(5)])
+    forward_once(nats.url, "--create")
+    if not connected:
+        lower_once()
+    forwarder = Forwarder(q, open_sink(nats.url), retry_timeout=1, on_warning=lambda text: None)
+    with pytest.raises((SinkRefused, SinkUnavailable)) as raised:
+        forwarder.run(once=True, heartbeat=lower_once)
+    evicted = len(nats.stored(q.uuid)) < 5
+    assert raised.type is (SinkRefused if evicted else SinkUnavailable)  # The stream is full.
+    set_limit(-1)
+    forward_once(nats.url, code=7 if evicted else 0)
+    forward_once(nats.url, "--acked", "resend")
+    assert len({record.body for record in nats.stored(q.uuid)}) == 6
+
+
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Any]:
     yield from run_server("postgres")
@@ -176,3 +206,29 @@ def test_a_restored_partition_requires_a_choice_but_a_rotation_does_not(
         else:
             run()
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(postgres.url)
+
+
+def test_routine_changes_to_time_partitions_lose_nothing_and_need_no_choice(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    create = "CREATE TABLE {} PARTITION OF mpq_message FOR VALUES FROM ('{}-01-01') TO ('{}-01-01')"
+    q = open_queue()
+    with postgres.client() as client:
+        client.execute(
+            "DROP TABLE IF EXISTS mpq_message; CREATE TABLE mpq_message (queue uuid, epoch bigint, "
+            "seq bigint, payload bytea, headers json, enqueued_at timestamptz) "
+            f"PARTITION BY RANGE (enqueued_at); {create.format('past', 1990, 2000)}"
+        )
+        client.execute("VACUUM FULL past")
+        q.put(b"first")
+        text = forward_once(postgres.url, "--create", "--retry-timeout", "0s", code=74)
+        assert "create that partition" in text
+        assert len(q) == 1
+        client.execute(create.format("present", 2000, 3000))
+        assert "1 sent" in forward_once(postgres.url)
+        with mock.patch.dict("os.environ", PGTZ="Asia/Tokyo"):
+            forward_once(postgres.url)
+        client.execute("DROP TABLE past")
+        forward_once(postgres.url)
+        client.execute("TRUNCATE present")
+        assert "may have been replaced" in forward_once(postgres.url, code=7)
