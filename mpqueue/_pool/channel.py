@@ -17,6 +17,7 @@ A separate pipe, the lifeline, kills the worker when the supervisor dies.
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import fcntl
 import json
@@ -165,8 +166,10 @@ class Channel:
     """The supervisor's side of a channel. No method waits for the worker."""
 
     def __init__(self) -> None:
-        self._socket, tokens = socket.socketpair()
-        for end in (self._socket, tokens):
+        # Use the low-level sockets, because gevent's replacements wait despite MSG_DONTWAIT.
+        self._socket, self._tokens = _socket.socketpair()
+        tokens = socket.socket(fileno=os.dup(self._tokens.fileno()))
+        for end in (self._socket, self._tokens):
             # Clear any default socket timeout, which would make recv() wait despite MSG_DONTWAIT.
             end.setblocking(True)
         lifeline, self._lifeline = Pipe(duplex=False)
@@ -202,7 +205,7 @@ class Channel:
         Each JOB token stands for a job that has not started.
         """
         try:
-            return self.worker_end.tokens.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
+            return self._tokens.recv(BATCH_MAX + 1, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return b""
 
@@ -222,8 +225,10 @@ class Channel:
         """Close the channel. This kills the worker's process group if it is still running."""
         _channels.discard(self)
         end = self.worker_end
-        for each in (self._socket, end.tokens, end.batch, end.lifeline, self._lifeline):
+        for each in (self._socket, self._tokens, end.tokens):
             each.close()
+        for pipe in (end.batch, end.lifeline, self._lifeline):
+            pipe.close()
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()

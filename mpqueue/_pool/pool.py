@@ -67,7 +67,9 @@ class WorkerPool(Generic[T]):
         initializer: A function, or its name, that each worker calls before it loads the handler.
         initargs: The arguments for `initializer`.
         max_tasks_per_worker: The number of jobs after which a worker is replaced, or None.
-        start_method: The `multiprocessing` start method. The default is that package's default.
+        start_method: The `multiprocessing` start method. The default is "spawn", whatever that
+            package's default is, so the functions, `initargs` and the codec must be picklable.
+            "fork" is safe only if this process has no other threads and no database connections.
 
     Raises:
         TypeError: `queue` is not a `Queue`, or `handler` or `initializer` is not callable.
@@ -121,11 +123,10 @@ class WorkerPool(Generic[T]):
         if timeout == 0:
             raise ValueError("timeout must be greater than 0; use None for no limit")
         self._application = Application(queue, handler, initializer, tuple(initargs))
-        # Name the start method explicitly. After get_context(None), the application could no longer
-        # call set_start_method().
-        method = start_method or multiprocessing.get_start_method(allow_none=True)
+        # A forked worker inherits the state of the application's libraries without their threads
+        # and file locks. SQLite, for example, can then lose commits without reporting an error.
         self._options = WorkerOptions(
-            multiprocessing.get_context(method or multiprocessing.get_all_start_methods()[0]),
+            multiprocessing.get_context(start_method or "spawn"),
             processes or linux.usable_cpus(),
             max_tasks_per_worker or math.inf,
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import functools
 import json
 import multiprocessing
 import os
@@ -170,3 +171,15 @@ def generator(value: object) -> Any:
 
 def two_arguments(first: object, second: object) -> None:
     pass
+
+
+def insert_row(path: bytes) -> None:
+    """Commit a row through a connection that stays open between jobs."""
+    _connect(path).execute("INSERT INTO jobs VALUES (1)")
+
+
+@functools.cache
+def _connect(path: bytes) -> Any:
+    import sqlite3
+
+    return sqlite3.connect(path, isolation_level=None)

@@ -2,11 +2,13 @@
 
 import asyncio
 import atexit
+import contextlib
 import gzip
 import io
 import os
 import resource
 import shelve
+import sqlite3
 import subprocess
 import sys
 import tarfile
@@ -312,3 +314,26 @@ def test_a_job_cannot_write_to_a_buffer_of_an_inherited_compressor(
         out.write(b"supervisor")
         assert work(open_queue(), lambda job: out.write(job)).dead_lettered == 1
     assert gzip.decompress((tmp_path / "out.gz").read_bytes()) == b"supervisor"
+
+
+def test_commits_survive_when_the_application_closes_its_own_connection(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    """In a forked worker, SQLite assumes that it holds the locks of the parent's connection.
+
+    Closing the parent's connection then deletes the write-ahead log that the worker still uses.
+    """
+    path, q = tmp_path / "jobs.db", open_queue()
+    own = sqlite3.connect(path)
+    own.executescript("PRAGMA journal_mode=WAL; CREATE TABLE jobs (n)")
+    pool = mpqueue.WorkerPool(q, "pool_jobs:insert_row", processes=1)
+    with ThreadPoolExecutor() as executor:
+        finished = executor.submit(pool.run)
+        q.put(bytes(path))
+        q.join()
+        own.close()
+        q.put(bytes(path))
+        q.seal()
+        assert finished.result().done == 2
+    with contextlib.closing(sqlite3.connect(path)) as connection:
+        assert connection.execute("SELECT count(*) FROM jobs").fetchone() == (2,)

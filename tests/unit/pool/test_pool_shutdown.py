@@ -284,3 +284,20 @@ def test_workers_exit_cleanly_if_another_thread_runs_the_pool(
         """
     output = run_python(script, tmp_path / "spool", thread)
     assert output == "thread, daemon: False\nexit function\n"
+
+
+def test_a_pool_runs_in_a_greenlet(run_python: RunPython, tmp_path: Path) -> None:
+    """gevent's sockets wait for data despite MSG_DONTWAIT, which would stall the supervisor."""
+    pytest.importorskip("gevent")
+    script = """
+        from gevent import monkey
+        monkey.patch_all()
+        import gevent, signal, sys, mpqueue
+
+        signal.alarm(30)  # End the process if it hangs.
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put_many([b"job"] * 5)
+            pool = mpqueue.WorkerPool(q, len, processes=1)
+            print(gevent.spawn(pool.run, until_empty=True).get().done, len(q))
+        """
+    assert run_python(script, tmp_path / "spool") == "5 0\n"
