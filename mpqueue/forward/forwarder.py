@@ -263,7 +263,11 @@ class Forwarder:
                 reconciler = self._reconciler(file)
                 with reconciler.remembering_discards():
                     found = reconciler.probe()
-            self.missing = reconciler.count_missing(found)
+                self.missing = reconciler.count_missing(found)
+                saved = file.state
+                if (saved.sink, saved.name) == (found.state.sink, found.state.name):
+                    # The next run must know of the loss even if it uses another sink.
+                    file.save(saved._replace(missing=self.missing))
             return found.last
 
     def _open_state(self) -> StateFile:

@@ -276,19 +276,26 @@ class NatsSubject:
         if not self._options.allow_weak:
             version = self._running.version
             if weakness := find_weakness(settings, self._subject, version, self._clustered):
-                # Make the next connection treat missing messages as possibly lost.
                 await self._running.await_all()
-                refusal = SinkRefused(f"{weakness}, or pass --allow-weak")
-                refusal._distrust = partial(
-                    without_survivor, self._limits.to_revoke(self._running.ids)
-                )
-                raise refusal
+                raise self._refusal(f"{weakness}, or pass --allow-weak")
             self._running.check_answered()
         self._trusts_removals = self._options.allow_weak and self._readers_remove
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+
+    def _refusal(self, message: str) -> SinkRefused:
+        """Return an error that makes later connections treat missing messages as possibly lost.
+
+        Restoring the stream's earlier settings then cannot hide a loss. If the forwarder has passed
+        no receipt, its saved receipt may belong to another sink, and is changed only if it matches.
+        """
+        ids = self._running.ids
+        refusal = SinkRefused(message)
+        matching = None if self.receipt else ids | self._limits.to_save(ids)
+        refusal._distrust = partial(without_survivor, matching)
+        return refusal
 
     def _is_remote(self, cluster: Any) -> bool:
         """Return whether a connection can reach the stream through a server that does not store it.
@@ -566,7 +573,7 @@ class NatsSubject:
         """
         if (choice := self._acked()) is None:
             leader = ", a change of leader" if self._clustered else ""
-            refusal = SinkRefused(
+            raise self._refusal(
                 f"messages on {self._subject} may be missing from the stream {self._stream}, and "
                 "the forwarder cannot tell whether a reader removed them or the server lost them. "
                 f"This happens after a server restart{leader}, a rollback, a lowered limit, a "
@@ -575,9 +582,6 @@ class NatsSubject:
                 "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
                 "to send the acked items again and count those that are no longer stored as lost"
             )
-            if self._limits.can_evict:  # Restoring the previous limit must not hide the loss.
-                refusal._distrust = partial(without_survivor, None)
-            raise refusal
         return choice == "resend"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:

@@ -25,11 +25,6 @@ class Limits:
         self._current = _UNLIMITED
         self._seen = {_UNLIMITED}
 
-    @property
-    def can_evict(self) -> bool:
-        """Whether the server may have removed messages when the current limits were set."""
-        return self._current != _UNLIMITED
-
     def update(self, config: Mapping[str, Any], version: tuple[int, ...]) -> bool:
         """Record the stream's current limits, and return whether one of them was lowered."""
         previous, self._current = self._current, _UNLIMITED
@@ -46,10 +41,6 @@ class Limits:
     def to_trust(self, ids: Iterable[str]) -> set[str]:
         """Return the saved ids that show that no limit has been lowered since they were saved."""
         return _labeled(ids, [each for each in self._seen if self._allows(each)])
-
-    def to_revoke(self, ids: Iterable[str]) -> set[str]:
-        """Return every known form in which these server ids may have been saved."""
-        return _labeled(ids, list(self._seen))
 
     def _allows(self, limits: tuple[float, float]) -> bool:
         return all(old <= new for old, new in zip(limits, self._current, strict=True))

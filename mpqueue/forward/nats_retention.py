@@ -36,8 +36,8 @@ _ALWAYS_SAFE = frozenset(
 )
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _LIMIT = (
-    "so it can discard unread messages; remove the limit, replace it with max_msgs and discard=new "
-    "(max_bytes with discard=new is safe only in NATS 2.10.5 or later)"
+    "so it can discard unread messages; either remove the limit or replace it with max_msgs and "
+    "discard=new (max_bytes with discard=new is safe only in NATS 2.10.5 or later)"
 )
 _EXPLANATIONS = {
     **dict.fromkeys(("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"), _LIMIT),

@@ -132,7 +132,7 @@ _MOVED = "another session has changed this queue's row in mpq_source, or altered
 # The file number of mpq_message, or NULL if the table was never truncated or rewritten.
 _FILE = "nullif(pg_relation_filenode('mpq_message'), 'mpq_message'::regclass::oid)"
 _PARTITIONS = (
-    "(SELECT coalesce(string_agg(concat(pg_relation_filenode(oid), ' ', "
+    "(SELECT coalesce(string_agg(concat_ws(' ', oid, pg_relation_filenode(oid), "
     "md5(pg_get_expr(relpartbound, oid))), chr(10)), '') "
     "FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
     "WHERE isleaf AND level > 0)"
@@ -326,16 +326,18 @@ class PostgresTables:
         table = _native.xxh64(identity + self._cluster.encode()) >> 64 - _IDENTITY_BITS or 1
         summary, rest = divmod(max(previous, ~previous), 1 << _PARTITIONS_SHIFT)
         drained_at, known_table = divmod(rest, 1 << _IDENTITY_BITS)
-        summary, replaced = compare_partitions(summary if known_table == table else 0, listing)
+        same, was_drained = known_table == table, drained_at == last[1]
+        summary, replaced = compare_partitions(summary if same else 0, listing, was_drained)
         drained = 0 if has_rows else max(0, last[1])
         self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
-        same = known_table == table and not replaced
-        return bool(previous) and not (same or drained_at == last[1] or has_last)
+        return bool(previous) and (replaced or not (same or was_drained or has_last))
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
-        with self._session.transaction():
-            self._session.execute(_FIXED_FORMAT)
-            return self._session.execute(query, values).fetchone()
+        # The statements of one request form a transaction, which limits the scope of SET LOCAL.
+        cursor = psycopg.ClientCursor(self._session).execute(f"{_FIXED_FORMAT}; {query}", values)
+        while cursor.nextset():
+            pass
+        return cursor.fetchone()
 
     def _location_query(self) -> str:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)

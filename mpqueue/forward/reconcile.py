@@ -126,6 +126,7 @@ class Reconciler:
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
+        self._skips_missing = False  # Whether --acked skip has given up records that were missing.
         self.exact = not file.state.unreported
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.ledger = file.ledger
@@ -286,6 +287,7 @@ class Reconciler:
                 # The operator chose to skip the acked items, so the records that the previous sink
                 # is known to lack will not be resent.
                 overtaken = overtaken._replace(lost=overtaken.lost + file.state.missing)
+                self._skips_missing = bool(file.state.missing)
         if overtaken.lost and self._strict:
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
         foreign = found.last is not None and not self._explains(found.last, state)
@@ -522,7 +524,7 @@ class Reconciler:
         """Warn that `lost` records were counted as lost since the previous warning."""
         self.exact &= self.offset_is_exact
         self._warn(self._describe_loss(lost, self._exact))
-        self._exact = True
+        self._exact, self._skips_missing = True, False
 
     def _apply(self, change: Change) -> None:
         if change.lost and self._strict:
@@ -544,6 +546,11 @@ class Reconciler:
             file.sync()
 
     def _describe_loss(self, lost: int, exact: bool) -> str:
+        if self._skips_missing:
+            return (
+                f"{self._sink.name}: with --acked skip, at most {count(lost, 'record')} that the "
+                "previous sink lacked will not be resent"
+            )
         exact &= self.offset_is_exact
         return (
             f"{self._sink.name}: the sink lost {'' if exact else 'at most '}"

@@ -380,7 +380,7 @@ def test_metrics_include_forwarding_counters(open_queue: OpenQueue, spool: Path)
     lost.check()
     assert lost.missing == 19
     found = metrics.read(spool).values
-    assert (found["forward_lag_items"], found["forward_sent_items"]) == (1, 20)
+    assert (found["forward_lag_items"], found["forward_sent_items"]) == (1 + 19, 20)
     assert found["forward_sink_lost"] == 0
     lost.run(once=True)
     found = metrics.read(spool).values
@@ -565,16 +565,20 @@ def test_losses_after_spare_segments_are_counted(open_queue: OpenQueue, reboot: 
     assert run(q, sink).lost == 0
 
 
-def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue) -> None:
+@pytest.mark.parametrize("checked", [False, True])
+def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue, checked: bool) -> None:
     q, sink = open_queue(segment_size=1 << 18), MemorySink()
     for _ in range(20):
         q.put_many([bytes(20_000)] * 5)
     run(q, sink)
     del sink.records[10:]
-    with pytest.raises(forward.SinkLost):
-        run(q, sink, strict=True)
+    if checked:
+        forward.Forwarder(q, sink).check()
+    else:
+        with pytest.raises(forward.SinkLost):
+            run(q, sink, strict=True)
     elsewhere = MemorySink()
-    with pytest.raises(forward.SinkLost):
+    with pytest.raises(forward.SinkLost, match="at most 90 records that the previous sink lacked"):
         run(q, elsewhere, name="other", acked="skip", strict=True)
     assert run(q, elsewhere, name="other", acked="skip").lost == 90
     assert run(q, elsewhere).lost == 0

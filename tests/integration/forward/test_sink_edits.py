@@ -137,6 +137,19 @@ def test_messages_that_a_lowered_limit_removed_require_a_choice(
     assert len({record.body for record in nats.stored(q.uuid)}) == 6
 
 
+def test_reverting_an_unsafe_edit_of_a_bounded_stream_does_not_hide_its_loss(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    stream: dict[str, Any] = {"name": "mpq", "subjects": ["mpq.>"]}
+    nats.call(lambda js: js.add_stream(**stream, discard="new", max_msgs=1000))
+    open_queue().put_many([b"%d" % number for number in range(5)])
+    forward_once(nats.url)
+    nats.call(lambda js: js.update_stream(**stream, discard="old", max_msgs=2))
+    forward_once(nats.url, code=7)
+    nats.call(lambda js: js.update_stream(**stream, discard="new", max_msgs=1000))
+    assert "--acked resend" in forward_once(nats.url, code=7)
+
+
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[Any]:
     yield from run_server("postgres")
@@ -208,7 +221,7 @@ def test_a_restored_partition_requires_a_choice_but_a_rotation_does_not(
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(postgres.url)
 
 
-def test_routine_changes_to_time_partitions_lose_nothing_and_need_no_choice(
+def test_only_unsafe_changes_to_time_partitions_require_a_choice(
     postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     create = "CREATE TABLE {} PARTITION OF mpq_message FOR VALUES FROM ('{}-01-01') TO ('{}-01-01')"
@@ -230,5 +243,15 @@ def test_routine_changes_to_time_partitions_lose_nothing_and_need_no_choice(
             forward_once(postgres.url)
         client.execute("DROP TABLE past")
         forward_once(postgres.url)
-        client.execute("TRUNCATE present")
+
+        client.execute(
+            "TRUNCATE present; ALTER TABLE mpq_message DETACH PARTITION present; ALTER TABLE "
+            "mpq_message ATTACH PARTITION present FOR VALUES FROM ('2001-01-01') TO ('3000-01-01')"
+        )
+        assert "may have been replaced" in forward_once(postgres.url, code=7)
+        assert "1 resent" in forward_once(postgres.url, "--acked", "resend")
+
+        client.execute("DROP TABLE present")  # The forwarder now finds none of the queue's rows.
+        forward_once(postgres.url)
+        client.execute(create.format("present", 2001, 3000))
         assert "may have been replaced" in forward_once(postgres.url, code=7)
