@@ -49,10 +49,18 @@ _INCOMPLETE = {
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
     "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
-    # Bit 32 of tgtype marks a TRUNCATE trigger.
-    "postgres": "SELECT tgrelid::regclass::text FROM pg_trigger JOIN pg_proc ON pg_proc.oid = "
-    "tgfoid JOIN pg_class ON pg_class.oid = tgrelid WHERE proname = ?::text || '_watch' AND "
-    "relkind != 'f' GROUP BY tgrelid, tgfoid HAVING bit_or(tgtype::int) & 32 = 0",
+    # Find the tables that have one of the triggers, have a parent that does, or are listed in the
+    # comment of the trigger function. Bit 32 of tgtype marks a TRUNCATE trigger, which watch() does
+    # not install on a foreign table.
+    "postgres": "WITH watch AS (SELECT pg_proc.oid, obj_description(pg_proc.oid, 'pg_proc') AS "
+    "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
+    "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
+    "bit_or(tgtype::int) AS bits FROM pg_trigger JOIN watch ON watch.oid = tgfoid GROUP BY tgrelid"
+    ") SELECT c.oid::regclass::text FROM watch, pg_class AS c LEFT JOIN triggers ON tgrelid = "
+    "c.oid WHERE relkind IN ('r', 'p', 'f') AND relpersistence != 't' AND CASE WHEN bits IS NOT "
+    "NULL THEN relkind != 'f' AND bits & 32 = 0 ELSE c.oid IN (SELECT inhrelid FROM pg_inherits "
+    "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
+    "= ANY (string_to_array(names, chr(10))) END",
 }
 
 
@@ -129,12 +137,12 @@ class Outbox:
         The body is a JSON object with the fields `op` ("insert", "update" or "delete"), `table` and
         `row`. `row` is the new row, or the old row for a delete. An update also has `old`, the
         previous row. In SQLite, blobs are hexadecimal. In PostgreSQL, TRUNCATE adds one item whose
-        `op` is "truncate" and whose `row` is null. Changes to a partitioned table name the
-        partition.
+        `op` is "truncate" and whose `row` is null. Partitions and inheritance children are watched
+        too, and their changes name the partition or the child.
 
         Call this method again after changing the schema. In SQLite, writes to the table fail after
-        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay logs a warning if a SQLite table
-        was recreated, or if a new PostgreSQL partition would not report its truncation.
+        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay logs a warning if the table was
+        recreated, or if it has a new PostgreSQL partition or inheritance child.
 
         Args:
             table: The table to watch.
@@ -151,49 +159,69 @@ class Outbox:
     def _triggers(self, table: str, watched: str) -> list[str]:
         prefix = f"{self._name}_{table}".replace(".", "_")
         if self._database.kind == "postgres":
-            query = (
-                "SELECT format('%I.%I', nspname, relname), format('%I.%I', nspname, ?::text) "
-                "FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
-                "WHERE pg_class.oid = to_regclass(?)"
-            )
-            name = self._name.rpartition(".")[2] + "_watch"
-            # Qualify the names, so that the trigger does not depend on the writer's search_path.
-            outbox, function = map(
-                _database.text, self._database.read(query, [name, self._table])[0]
-            )
-            # Remove the triggers that watch() installed under an earlier name of the table.
-            query = (
-                "SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM pg_trigger "
-                "WHERE tgfoid = to_regproc(?) AND tgparentid = 0 AND (tgrelid = to_regclass(?) OR "
-                "tgrelid IN (SELECT relid FROM pg_partition_tree(to_regclass(?))))"
-            )
-            earlier = self._database.read(query, [function, watched, watched])
-            statements = [
-                *(_database.text(row[0]) for row in earlier),
-                f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
-                # The writer's session settings must not round or reformat values.
-                "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
-                f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(CASE TG_OP "
-                "WHEN 'UPDATE' THEN json_build_object('op', 'update', 'table', TG_TABLE_NAME, "
-                "'row', to_json(NEW), 'old', to_json(OLD)) ELSE json_build_object("
-                "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
-                "to_json(OLD) ELSE to_json(NEW) END) END::text, 'UTF8')); RETURN NULL; END $$",
-                f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {watched} '
-                f"FOR EACH ROW EXECUTE FUNCTION {function}()",
-            ]
-            # Partitions inherit row triggers, but not TRUNCATE triggers.
-            query = (
-                "SELECT relid::text FROM pg_partition_tree(to_regclass(?)) "
-                "JOIN pg_class ON oid = relid WHERE level > 0 AND relkind != 'f'"
-            )
-            partitions = [_database.text(row[0]) for row in self._database.read(query, [watched])]
-            for target in (watched, *partitions):
+            return self._postgres_triggers(watched, prefix)
+        return self._sqlite_triggers(table, prefix)
+
+    def _postgres_triggers(self, watched: str, prefix: str) -> list[str]:
+        query = (
+            "SELECT format('%I.%I', nspname, relname), format('%I.%I', nspname, ?::text) "
+            "FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
+            "WHERE pg_class.oid = to_regclass(?)"
+        )
+        name = self._name.rpartition(".")[2] + "_watch"
+        # Qualify the names, so that the trigger does not depend on the writer's search_path.
+        outbox, function = map(_database.text, self._database.read(query, [name, self._table])[0])
+        # Take a lock, because concurrent calls would overwrite each other's comment.
+        self._database.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + function])
+        tree = (
+            "WITH RECURSIVE tree (relid, root) AS (SELECT ?::text::regclass::oid, true UNION "
+            "SELECT inhrelid, false FROM pg_inherits JOIN tree ON inhparent = relid) "
+        )
+        # Remove the triggers of earlier calls, which may have used another name of the table.
+        query = (
+            f"{tree} SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM "
+            "pg_trigger JOIN tree ON relid = tgrelid "
+            "WHERE tgfoid = to_regproc(?) AND tgparentid = 0"
+        )
+        statements = [
+            *(_database.text(row[0]) for row in self._database.read(query, [watched, function])),
+            f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
+            # The writer's session settings must not round or reformat values.
+            "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
+            f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(CASE TG_OP "
+            "WHEN 'UPDATE' THEN json_build_object('op', 'update', 'table', TG_TABLE_NAME, "
+            "'row', to_json(NEW), 'old', to_json(OLD)) ELSE json_build_object("
+            "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
+            "to_json(OLD) ELSE to_json(NEW) END) END::text, 'UTF8')); RETURN NULL; END $$",
+        ]
+        # Dropping a table drops its triggers, so record its name in the function's comment. The
+        # relay needs no privilege to read it there.
+        query = (
+            "SELECT quote_literal(string_agg(name, chr(10) ORDER BY name)) FROM (SELECT "
+            "unnest(string_to_array(obj_description(to_regproc(?), 'pg_proc'), chr(10))) UNION "
+            "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class "
+            "WHERE oid = to_regclass(?)) AS watched (name)"
+        )
+        names = _database.text(self._database.read(query, [function, watched])[0][0])
+        statements.append(f"COMMENT ON FUNCTION {function}() IS {names}")
+        # Partitions inherit row triggers but not TRUNCATE triggers. Other children inherit neither.
+        query = (
+            f"{tree} SELECT relid::regclass::text, root OR NOT relispartition, relkind != 'f' "
+            "FROM tree JOIN pg_class ON oid = relid WHERE root OR relpersistence != 't'"
+        )
+        for member, rows, truncation in self._database.read(query, [watched]):
+            target = _database.text(member)
+            if rows:
+                statements.append(
+                    f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {target} '
+                    f"FOR EACH ROW EXECUTE FUNCTION {function}()"
+                )
+            if truncation:
                 statements.append(
                     f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {target} '
                     f"EXECUTE FUNCTION {function}()"
                 )
-            return statements
-        return self._sqlite_triggers(table, prefix)
+        return statements
 
     def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:
         columns = [
@@ -445,7 +473,7 @@ class Relay:
         self._validate = registry.validator(queue.options.codec)
         self._batch = batch
         self._table = _create(self._database, table)
-        self._name = table.rpartition(".")[2]
+        self._name = table if self._database.kind == "sqlite" else self._table
         self._put: set[str] = set()
         self._incomplete: set[str] = set()
         self._next_check = 0.0

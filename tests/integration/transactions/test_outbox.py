@@ -434,6 +434,47 @@ def test_the_relay_warns_about_a_table_without_its_triggers(
     assert caplog.text.count("call Outbox.watch() again") == 1
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "DROP TABLE t; CREATE TABLE t (a INTEGER)",
+        "ALTER TABLE t RENAME TO earlier; CREATE TABLE t (LIKE earlier INCLUDING ALL)",
+        "CREATE TABLE child () INHERITS (t)",
+    ],
+    ids=["recreated", "swapped", "child"],
+)
+def test_the_relay_warns_about_a_new_postgres_table(
+    postgres: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture, change: str
+) -> None:
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE t (a INTEGER)")
+    outbox = Outbox(connection)
+    outbox.watch("t")
+    outbox.watch("effects")
+    connection.execute(change)
+    _relayed(postgres, q)
+    assert caplog.text.count("call Outbox.watch() again") == 1
+    outbox.watch("t")
+    connection.execute("INSERT INTO t VALUES (1)")
+    assert len(_relayed(postgres, q)) == 1
+    assert caplog.text.count("call Outbox.watch() again") == 1
+
+
+def test_changes_to_inheritance_children_are_captured_once(
+    postgres: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE child () INHERITS (effects)")
+    connection.execute('CREATE TABLE "Leaf" () INHERITS (child, effects)')
+    outbox = Outbox(connection)
+    for table in ("effects", "child", "effects"):
+        outbox.watch(table)
+    connection.execute('INSERT INTO "Leaf" VALUES (1); UPDATE effects SET n = 2; TRUNCATE "Leaf"')
+    changes = [(each["op"], each["table"]) for each in map(json.loads, _relayed(postgres, q))]
+    assert changes == [("insert", "Leaf"), ("update", "Leaf"), ("truncate", "Leaf")]
+    assert not caplog.text
+
+
 @pytest.mark.parametrize("change", ["ALTER TABLE t ADD b", "CREATE UNIQUE INDEX u ON t (a)"])
 def test_sqlite_refuses_writes_that_outdated_triggers_would_misreport(change: str) -> None:
     with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
