@@ -76,6 +76,25 @@ def _create(database: Database, table: str) -> str:
     return database.create(table, statement)
 
 
+def _refuse_second_table(database: Database, table: str) -> None:
+    """Raise ValueError if the search_path hides an existing PostgreSQL table of this name."""
+    if database.kind != "postgres" or "." in table:
+        return
+    query = (
+        "SELECT nspname, current_schema() FROM pg_class JOIN pg_namespace ON pg_namespace.oid = "
+        "relnamespace WHERE relname = ? AND relkind IN ('r', 'p') AND relpersistence != 't' "
+        "AND to_regclass(?) IS NULL ORDER BY nspname"
+    )
+    if found := database.read(query, [table, database.table(table)]):
+        schemas = [_database.text(row[0]) for row in found]
+        own = _database.text(found[0][1] or "public")
+        raise ValueError(
+            f"the outbox table {table} is not on the relay's search_path, but exists in schema "
+            f"{', '.join(schemas)}; name the table {schemas[0]}.{table} or add its schema to the "
+            f"search_path. To create a separate outbox, name it {own}.{table}"
+        )
+
+
 class Outbox:
     """Write items to an outbox table as part of the connection's current transaction.
 
@@ -435,7 +454,8 @@ class Relay:
     Raises:
         BlockingIOError: Another relay is running.
         TypeError: The connection type is not supported.
-        ValueError: An argument is invalid, or the queue is encrypted.
+        ValueError: An argument is invalid, the queue is encrypted, or `table` has no schema and
+            exists only in a PostgreSQL schema that is not on the connection's search_path.
 
     Example:
         >>> with Relay(connection, queue) as relay:  # doctest: +SKIP
@@ -472,6 +492,8 @@ class Relay:
         self._queue = queue
         self._validate = registry.validator(queue.options.codec)
         self._batch = batch
+        self._database.table(table)
+        _refuse_second_table(self._database, table)
         self._table = _create(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._put: set[str] = set()

@@ -200,8 +200,11 @@ def postgres(server: Server) -> Iterator[Backend]:
     """Yield a backend that uses a new PostgreSQL schema."""
     import psycopg
 
-    schema = f"test_{next(_SCHEMAS)}"
+    number = next(_SCHEMAS)
+    schema = f"test_{number}"
     with psycopg.connect(server.conninfo) as connection:
+        # A relay refuses to create its table while the previous test's schema still has one.
+        connection.execute(f"DROP SCHEMA IF EXISTS test_{number - 1} CASCADE".encode())
         connection.execute(f"CREATE SCHEMA {schema}".encode())
     backend = Backend("postgres", f"{server.conninfo} options='-c search_path={schema}'")
     yield backend

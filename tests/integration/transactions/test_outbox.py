@@ -573,6 +573,25 @@ def test_the_tables_do_not_depend_on_the_search_path(postgres: Backend, q: mpque
     assert _relayed(postgres, q) == [b"reply"]
 
 
+def test_a_relay_with_another_search_path_creates_no_second_table(
+    postgres: Backend, q: mpqueue.Queue
+) -> None:
+    writer, other = postgres.connect(), postgres.connect(autocommit=True)
+    Outbox(writer).add(b"item")
+    (schema,) = writer.execute("SELECT current_schema()").fetchone()
+    writer.commit()
+    other.execute(f"CREATE SCHEMA {schema}_other; SET search_path = {schema}_other")
+    try:
+        with pytest.raises(ValueError, match=f"name the table {schema}.mpqueue_outbox"):
+            Relay(other, q)
+        assert other.execute("SELECT to_regclass('mpqueue_outbox')").fetchone() == (None,)
+        for place, rows in ((f"{schema}_other", 0), (schema, 1)):
+            with Relay(other, q, table=f"{place}.mpqueue_outbox") as relay:
+                assert relay.step() == rows
+    finally:
+        other.execute(f"DROP SCHEMA {schema}_other CASCADE")
+
+
 def test_a_renamed_table_reports_each_change_once_and_in_full(
     backend: Backend, q: mpqueue.Queue
 ) -> None:
