@@ -19,7 +19,6 @@ import inspect
 import logging
 import logging.handlers
 import os
-import select
 import sys
 import threading
 import time
@@ -196,12 +195,14 @@ class QueueListener(logging.handlers.QueueListener):
         stop.
         """
         stopping = self._stopping.is_set()
+        if self._is_greenlet:  # A busy listener never waits, so let the other greenlets run.
+            time.sleep(0)
         try:
-            item = self._next(0.0) if self._is_greenlet else self._consumer.reserve(0)
+            item = self._consumer.reserve(0)
             if item is None and self._batch:
                 return self._commit()
             if item is None and (not stopping or self._consumer.queue.stats().floor < self._limit):
-                item = self._next(POLL_S)
+                item = self._consumer.reserve(POLL_S)
         except mpqueue.Sealed:
             return False
         except mpqueue.Corrupt as error:
@@ -273,16 +274,6 @@ class QueueListener(logging.handlers.QueueListener):
         """Empty the batch, returning its unacked records to the queue."""
         while self._batch:
             self._batch.pop()[0]._unreserve()
-
-    def _next(self, seconds: float) -> mpqueue.Item | None:
-        if self._is_greenlet:  # Wait in select(), because a wait in C would stall all greenlets.
-            time.sleep(0)
-            item = self._consumer.reserve(0)
-            if item is not None or seconds == 0:
-                return item
-            select.select([self._consumer], [], [], seconds)
-            seconds = 0
-        return self._consumer.reserve(seconds)
 
     def _retry(
         self, item: mpqueue.Item, written: frozenset[int], errors: list[BaseException]

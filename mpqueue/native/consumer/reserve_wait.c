@@ -206,7 +206,9 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         longest_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), longest_ns);
     }
     status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
-    if (status == MPQ_OK) /* A signal handler may have forked, and this may be the child. */
+    const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
+    if (status == MPQ_OK ||
+        repeated) /* A signal handler may have forked, and this may be the child. */
         status = mpq_consumer_check(consumer, error);
     if (status != MPQ_OK)
         return status;
@@ -224,7 +226,7 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     mpq_mutex_unlock(&consumer->mutex);
     if (pending && waits >= WAITS_BEFORE_FLUSH && mpq_visible_is_durable(queue))
         status = unblock_head(consumer, false, &cleared, error);
-    return status;
+    return status == MPQ_OK && repeated && !cleared ? MPQ_TIMEOUT : status;
 }
 
 static bool has_work_for_two(struct mpq_consumer *consumer)

@@ -83,6 +83,11 @@ struct mpq_error {
     char message[512]; /* the path, the failure and the remedy */
 };
 
+/* A deadline that has passed, for a caller that sleeps by its own means and then repeats a call
+ * that timed out. A put is not counted as full again. mpq_reserve_wait() makes the checks that
+ * follow a sleep, and returns MPQ_TIMEOUT if there is still no work. */
+#define MPQ_DEADLINE_REPEAT UINT64_C(1)
+
 struct mpq_call {
     /* The deadline, as an absolute CLOCK_MONOTONIC time. 0 is a deadline that has already passed,
      * and UINT64_MAX means no deadline. Some waits continue briefly after it (see MPQ_GRACE_NS). */

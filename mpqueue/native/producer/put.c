@@ -293,7 +293,8 @@ static mpq_status batch_put(struct mpq_queue *queue, const struct mpq_item_in *i
     struct attempt attempt;
     attempt.claim.dedup = keyed;
     attempt.claim.kind = claim_kind;
-    bool counted_full = !mpq_claim_adds_items(claim_kind);
+    const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
+    bool counted_full = !mpq_claim_adds_items(claim_kind) || repeated;
     struct mpq_waiter waiter = {0};
     bool slept = false;
     for (;;) {

@@ -40,6 +40,7 @@ int arguments_intern(struct state *state)
     if (!(state->raise = PyUnicode_InternFromString("raise")) ||
         !(state->drop = PyUnicode_InternFromString("drop")) ||
         !(state->asyncio_name = PyUnicode_InternFromString("asyncio")) ||
+        !(state->gevent_name = PyUnicode_InternFromString("gevent.monkey")) ||
         !(state->back_name = PyUnicode_InternFromString("f_back")))
         return -1;
     return 0;

@@ -231,6 +231,7 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->running_loop);
     Py_CLEAR(state->asyncio_name);
     Py_CLEAR(state->back_name);
+    Py_CLEAR(state->gevent_name);
     for (int i = 0; i < FAST_METHODS; i++) {
         state->fast[i].definition.ml_doc = NULL;
         Py_CLEAR(state->fast[i].doc);

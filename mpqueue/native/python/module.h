@@ -97,6 +97,7 @@ struct state {
     PyObject *plain_code;
     struct fast_state fast[FAST_METHODS];
     PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
+    PyObject *gevent_name; /* the interned string "gevent.monkey" */
     PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
 };
 
@@ -384,9 +385,16 @@ struct waiter {
 };
 void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
                   uint64_t deadline_ns);
-/* Like waiter_begin, for a put. While a put without a deadline waits for space, it periodically
- * calls Queue._put_blocked(), which can end the wait by raising an exception. */
-void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns);
+/* Makes a blocking put of `keyed`, or of `in` if `keyed` is NULL. While a put without a deadline
+ * waits for space, it periodically calls Queue._put_blocked(), which can raise to end the wait. */
+mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
+                    struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
+                    uint64_t *ticket, struct mpq_error *error);
+/* Sets *sleep to a new reference to gevent's sleep function if a wait should use it instead of
+ * sleeping in the core, and otherwise to NULL. Returns -1 on error. */
+int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep);
+/* Sleeps, for longer in later rounds. Returns 1, 0 if the deadline had passed, or -1 on error. */
+int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns);
 /* Reacquires the GIL, and performs a deferred close unless this thread is inside another call on
  * the handle. Returns MPQ_INTERRUPTED if a Python exception is set, for example because a signal
  * handler raised one, and otherwise `status`. */

@@ -100,20 +100,14 @@ static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in 
                             struct mpq_error *error)
 {
     struct mpq_queue *queue = self->handle->queue;
-    mpq_status status;
     if (LIKELY(in->length <= GIL_BYTES)) {
-        status = mpq_put_try(queue, in, seq, ticket, error);
+        const mpq_status status = mpq_put_try(queue, in, seq, ticket, error);
         /* If the queue is full, make the blocking call below even with a timeout of 0, because only
          * that call counts the rejected put in the statistics. */
         if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL))
             return status;
     }
-    struct waiter waiter;
-    waiter_begin_put(&waiter, self, deadline_after(timeout));
-    status = mpq_put(queue, in, &waiter.call, seq, ticket, error);
-    status = waiter_end(&waiter, status);
-    events_report(self);
-    return status;
+    return put_wait(self, in, 1, NULL, deadline_after(timeout), seq, ticket, error);
 }
 
 static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
@@ -418,12 +412,7 @@ static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_i
         if (status != MPQ_AGAIN && status != MPQ_FULL)
             return status;
     }
-    struct waiter waiter;
-    waiter_begin_put(&waiter, self, deadline);
-    mpq_status status = mpq_put_batch(queue, in, count, &waiter.call, first, ticket, error);
-    status = waiter_end(&waiter, status);
-    events_report(self);
-    return status;
+    return put_wait(self, in, count, NULL, deadline, first, ticket, error);
 }
 
 PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch, uint64_t timeout)

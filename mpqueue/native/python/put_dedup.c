@@ -87,13 +87,8 @@ mpq_status dedup_claim(struct queue_object *self, const struct mpq_item_in *in, 
     status = MPQ_AGAIN;
     if (in->length <= GIL_BYTES)
         status = mpq_put_dedup(queue, &keyed, NULL, ticket, error);
-    if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN)) {
-        struct waiter waiter;
-        waiter_begin_put(&waiter, self, deadline_after(timeout));
-        status = mpq_put_dedup(queue, &keyed, &waiter.call, ticket, error);
-        status = waiter_end(&waiter, status);
-        events_report(self);
-    }
+    if (may_wait && (status == MPQ_FULL || status == MPQ_AGAIN))
+        status = put_wait(self, NULL, 0, &keyed, deadline_after(timeout), NULL, ticket, error);
     *seq = keyed.keys[0].seq;
     if (duplicate)
         *duplicate = keyed.keys[0].duplicate;
@@ -196,14 +191,12 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
 {
     struct mpq_queue *queue = self->handle->queue;
     struct mpq_dedup_batch keyed;
-    struct waiter waiter;
-    waiter_begin_put(&waiter, self, deadline);
+    PyThreadState *thread = PyEval_SaveThread();
     mpq_status status = mpq_dedup_batch_init(queue, &keyed, in, count, error);
+    PyEval_RestoreThread(thread);
     const bool initialized = status == MPQ_OK;
     if (initialized)
-        status = mpq_put_dedup(queue, &keyed, &waiter.call, ticket, error);
-    status = waiter_end(&waiter, status);
-    events_report(self);
+        status = put_wait(self, NULL, 0, &keyed, deadline, NULL, ticket, error);
     if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, &keyed) < 0)
         /* This status tells the caller that an exception is already set. */
         status = MPQ_INTERRUPTED;

@@ -74,14 +74,30 @@ struct item_object *item_check_owner(struct consumer_object *self, PyObject *obj
     return NULL;
 }
 
+/* Under gevent, this many rounds of greenlet_sleep() take as long as one sleep in the core. */
+#define GREENLET_ROUNDS 10
+
 int wait_for_items(struct consumer_object *self, uint64_t deadline)
 {
-    struct mpq_call call = {.deadline_ns = deadline};
+    PyObject *sleep;
+    if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
+        return -1;
+    struct mpq_call call = {.deadline_ns = sleep ? 0 : deadline};
     struct mpq_error error;
-    PyThreadState *thread = PyEval_SaveThread();
-    mpq_status status = mpq_reserve_wait(self->role->consumer, &call, &error);
-    PyEval_RestoreThread(thread);
-    if (PyErr_CheckSignals() < 0)
+    mpq_status status;
+    int more = 0;
+    for (unsigned round = 0;; round++) {
+        PyThreadState *thread = PyEval_SaveThread();
+        status = mpq_reserve_wait(self->role->consumer, &call, &error);
+        PyEval_RestoreThread(thread);
+        if (status == MPQ_TIMEOUT && round == GREENLET_ROUNDS)
+            status = MPQ_OK;
+        if (!sleep || status != MPQ_TIMEOUT || (more = greenlet_sleep(sleep, round, deadline)) <= 0)
+            break;
+        call.deadline_ns = MPQ_DEADLINE_REPEAT;
+    }
+    Py_XDECREF(sleep);
+    if (more < 0 || PyErr_CheckSignals() < 0)
         return -1;
     events_report((struct queue_object *)self->queue);
     if (status == MPQ_OK)

@@ -2,7 +2,10 @@
  *
  * I1. The waiters of a thread form a stack, because a signal handler can start another call.
  * I2. If a signal handler closes the queue or consumer that an interrupted call is using, the close
- *     runs only after this thread's interrupted calls on that handle have ended. */
+ *     runs only after this thread's interrupted calls on that handle have ended.
+ * I3. Under gevent, a wait for an item or for space switches greenlets only while the thread has no
+ *     core call in progress. The core's locks, its SIGBUS guard and the stack of waiters are thus
+ *     unused, and other greenlets may use or close the handle as other threads could. */
 #include "python/module.h"
 
 static _Thread_local struct waiter *innermost;
@@ -13,17 +16,23 @@ static bool close_is_deferred(const struct waiter *waiter)
            (waiter->role && waiter->role->close_deferred);
 }
 
+/* Calls Queue._put_blocked() if the put is waiting for space. Returns -1 if that raises. */
+static int report_blocked(PyObject *producer, const struct handle *handle)
+{
+    if (!producer || handle->closing || !mpq_producer_blocked(handle->queue))
+        return 0;
+    PyObject *result = PyObject_CallMethod(producer, "_put_blocked", NULL);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
 static int check_signals(void *arg)
 {
     struct waiter *waiter = arg;
     PyEval_RestoreThread(waiter->thread);
     int interrupted = PyErr_CheckSignals();
-    if (!interrupted && waiter->producer && !waiter->handle->closing &&
-        mpq_producer_blocked(waiter->handle->queue)) {
-        PyObject *result = PyObject_CallMethod(waiter->producer, "_put_blocked", NULL);
-        interrupted = result ? 0 : -1;
-        Py_XDECREF(result);
-    }
+    if (!interrupted)
+        interrupted = report_blocked(waiter->producer, waiter->handle);
     if (!interrupted && close_is_deferred(waiter)) {
         error_format(waiter->handle->state, MPQ_CLOSED,
                      "the queue or consumer was closed by a signal handler during this call");
@@ -45,13 +54,6 @@ void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *rol
     waiter->outer = innermost;
     innermost = waiter;
     waiter->thread = PyEval_SaveThread();
-}
-
-void waiter_begin_put(struct waiter *waiter, struct queue_object *queue, uint64_t deadline_ns)
-{
-    waiter_begin(waiter, queue->handle, NULL, deadline_ns);
-    if (deadline_ns == FOREVER)
-        waiter->producer = (PyObject *)queue;
 }
 
 bool waiter_is_active(const struct handle *handle, const struct role *role)
@@ -95,6 +97,76 @@ mpq_status waiter_end(struct waiter *waiter, mpq_status status)
     if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle, NULL))
         close_now(waiter->handle, waiter->role);
     return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
+}
+
+/* ---- gevent ---------------------------------------------------------------------------------- */
+
+int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
+{
+    *sleep = NULL;
+    if (deadline_ns == 0 || innermost) /* I3 */
+        return 0;
+    PyObject *monkey = PyImport_GetModule(state->gevent_name);
+    PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;
+    Py_XDECREF(monkey);
+    error_ignore(); /* Both calls can fail while the interpreter exits. */
+    if (LIKELY(!module))
+        return 0;
+    PyObject *found = PyObject_CallMethod(module, "sleeper", NULL);
+    Py_DECREF(module);
+    if (found == Py_None)
+        Py_DECREF(found);
+    else
+        *sleep = found;
+    return found ? 0 : -1;
+}
+
+int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns)
+{
+    const uint64_t now = mpq_monotonic_ns();
+    if (now >= deadline_ns)
+        return 0;
+    /* Sleep for 0, 1, 2, 4 and 8 ms, and then for 16 ms in every round. */
+    const uint64_t pause = round == 0 ? 0 : UINT64_C(1000000) << (round < 5 ? round - 1 : 4);
+    const uint64_t ns = pause < deadline_ns - now ? pause : deadline_ns - now;
+    PyObject *result = PyObject_CallFunction(sleep, "d", (double)ns / 1e9);
+    Py_XDECREF(result);
+    return result && PyErr_CheckSignals() == 0 ? 1 : -1;
+}
+
+/* ---- puts ------------------------------------------------------------------------------------ */
+
+mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
+                    struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
+                    uint64_t *ticket, struct mpq_error *error)
+{
+    struct handle *handle = self->handle;
+    PyObject *sleep, *producer = deadline_ns == FOREVER ? (PyObject *)self : NULL;
+    if (greenlet_sleeper(self->state, deadline_ns, &sleep) < 0)
+        return MPQ_INTERRUPTED;
+    mpq_status status;
+    for (unsigned round = 0;; round++) {
+        struct waiter waiter;
+        waiter_begin(&waiter, handle, NULL, !sleep ? deadline_ns : round ? MPQ_DEADLINE_REPEAT : 0);
+        waiter.producer = producer;
+        status = keyed
+                     ? mpq_put_dedup(handle->queue, keyed, &waiter.call, ticket, error)
+                     : mpq_put_batch(handle->queue, in, count, &waiter.call, first, ticket, error);
+        status = waiter_end(&waiter, status);
+        if (!sleep || (status != MPQ_FULL && status != MPQ_LOCK_TIMEOUT))
+            break;
+        const int more = round && report_blocked(producer, handle) < 0
+                             ? -1
+                             : greenlet_sleep(sleep, round, deadline_ns);
+        if (more < 0)
+            status = MPQ_INTERRUPTED;
+        if (more <= 0 ||
+            (!handle->closing && (status = mpq_check_files_exist(handle->queue, error)) != MPQ_OK))
+            break;
+    }
+    Py_XDECREF(sleep);
+    events_report(self);
+    return status;
 }
 
 mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)

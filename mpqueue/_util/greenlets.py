@@ -1,0 +1,40 @@
+"""Decide whether a wait for an item or for space can let gevent's other greenlets run.
+
+mpqueue/native/python/waiter.c imports this module only after gevent.monkey has been imported.
+"""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+import time
+from collections.abc import Callable
+
+from mpqueue._util import log
+
+# The free-threaded extension keeps its lock state on the C stack, which a greenlet switch replaces.
+_FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+_warned = False
+
+
+def sleeper() -> Callable[[float], None] | None:
+    """Return a sleep function that switches greenlets, or None if the wait must block."""
+    global _warned
+    monkey, hubs = sys.modules.get("gevent.monkey"), sys.modules.get("gevent._hub_local")
+    if monkey is None or hubs is None or not monkey.is_module_patched("time"):
+        return None
+    hub = hubs.get_hub_if_exists()
+    # A thread without a hub has no other greenlets, and the hub's own callbacks cannot sleep.
+    if hub is None or hub is sys.modules["greenlet"].getcurrent():
+        return None
+    # Unless threading is patched, a greenlet could block the thread on the sleeper's locks.
+    if monkey.is_module_patched("threading") and not _FREE_THREADED:
+        return time.sleep
+    if not _warned:
+        _warned = True
+        cause = "Python is free-threaded" if _FREE_THREADED else "threading is not patched"
+        log.warn_caller(
+            f"waiting for a queue blocks all of gevent's greenlets, because {cause}; use a timeout "
+            'of 0 and the recipe under "Consume with gevent" in docs/howto/asyncio.md'
+        )
+    return None

@@ -1,0 +1,126 @@
+"""In a process that gevent has patched, waits for an item or for space let other greenlets run."""
+
+from __future__ import annotations
+
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from conftest import RunPython
+
+pytest.importorskip("gevent")
+
+_START = """
+import faulthandler, os, shutil, signal, sys, warnings
+faulthandler.dump_traceback_later(30, exit=True)
+from gevent import monkey
+{imports}
+import gevent
+
+def raises(kind, function, *args, **options):
+    try:
+        function(*args, **options)
+    except kind:
+        return True
+
+def waiting(function, *args, **options):
+    greenlet = gevent.spawn(function, *args, **options)
+    gevent.sleep(0)
+    assert not greenlet.dead
+    return greenlet
+
+q = mpqueue.Queue(sys.argv[1], capacity=2)
+"""
+_PATCH_FIRST = "monkey.patch_all(); import mpqueue"
+_cooperative = pytest.mark.skipif(
+    "__import__('sysconfig').get_config_var('Py_GIL_DISABLED')", reason="waits block and warn"
+)
+
+
+def _script(body: str, imports: str = _PATCH_FIRST) -> str:
+    return _START.format(imports=imports) + textwrap.dedent(body)
+
+
+@_cooperative
+@pytest.mark.parametrize(
+    "imports", [_PATCH_FIRST, "import mpqueue; monkey.patch_all()"], ids=["early", "late"]
+)
+def test_greenlets_unblock_each_other(run_python: RunPython, tmp_path: Path, imports: str) -> None:
+    body = """
+        got = []
+        def work():
+            while True:
+                got.append(q.get())
+                gevent.sleep(0)
+                q.task_done()
+
+        workers = [waiting(work) for _ in range(3)]
+        bodies = [b"%02d" % number for number in range(20)]
+        gevent.joinall([gevent.spawn(q.put, body) for body in bodies], raise_error=True)
+        q.join()
+        assert sorted(got) == bodies and not any(worker.dead for worker in workers)
+        gevent.killall(workers)
+        """
+    run_python(_script(body, imports), tmp_path / "q")
+
+
+@_cooperative
+def test_every_wait_ends_as_it_does_in_a_thread(run_python: RunPython, tmp_path: Path) -> None:
+    body = """
+        c = q.consumer()
+        for take in (c.reserve, lambda: next(iter(c)), lambda: c.reserve_many(1)[0]):
+            taker = waiting(take)
+            q.put(b"x")
+            taker.get().ack()
+        assert waiting(c.reserve, 0.01).get() is None
+        gevent.spawn(os.kill, os.getpid(), signal.SIGINT)
+        assert raises(KeyboardInterrupt, c.reserve)
+
+        q.put_many([b"1", b"2"])
+        assert waiting(raises, mpqueue.Full, q.put, b"3", timeout=0.01).get()
+        assert q.stats().full == 1, "a put is counted once, however often it is retried"
+        waiting(q.put, b"killed").kill()
+        for put in (
+            lambda: q.put(b"3"),
+            lambda: q.put_many([b"4"]),
+            lambda: q.put(bytes(100_000)),
+        ):
+            putter = waiting(put)
+            c.reserve().ack()
+            putter.get()
+        items = c.reserve_many(2)
+        assert [item.body for item in items] == [b"4", bytes(100_000)]
+
+        takers = [waiting(raises, mpqueue.Closed, c.reserve) for _ in range(2)]
+        putters = [waiting(raises, mpqueue.Closed, q.put, b"5") for _ in range(2)]
+        q.close()
+        assert all(greenlet.get() for greenlet in takers + putters)
+
+        q = mpqueue.Queue(sys.argv[1] + "2", capacity=1, key_window=100)
+        c = q.consumer()
+        q.put(b"1")
+        for put in (lambda: q.put(b"2", key="a"), lambda: q.put_many([b"3"], keys=["b"])):
+            putter = waiting(put)
+            c.reserve().ack()
+            putter.get()
+        item = c.reserve()
+        taker = waiting(raises, mpqueue.QueueRemoved, c.reserve)
+        putter = waiting(raises, mpqueue.QueueRemoved, q.put, b"4")
+        shutil.rmtree(q.path)
+        assert taker.get() and putter.get()
+        """
+    run_python(_script(body), tmp_path / "q")
+
+
+def test_a_wait_that_cannot_switch_warns_once(run_python: RunPython, tmp_path: Path) -> None:
+    body = """
+        gevent.sleep(0)
+        with q.consumer() as c, warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            assert c.reserve(0) is None and not caught
+            assert c.reserve(0.001) is None and c.reserve(0.001) is None
+        (warning,) = caught
+        assert warning.category is RuntimeWarning and "asyncio.md" in str(warning.message)
+        """
+    run_python(_script(body, "monkey.patch_all(thread=False); import mpqueue"), tmp_path / "q")
