@@ -1,8 +1,9 @@
 """Measure QueueHandler under the default policy, and QueueListener, each by itself.
 
-Every log call of the first comparison waits for the disk. Its "bare put" rows replace the handler
-with a put of a constant body, which shows how far the GIL lets any handler scale. The
-comparison is repeated on a loop device, whose flushes are slower.
+Every log call of the first comparison waits for the disk. Its "sleep only" row uses no queue: the
+handler encodes the record and sleeps for the time of one log call, as if the disk could serve every
+thread at once. It shows how far the GIL lets a handler scale. The comparison is repeated on a loop
+device, whose flushes are slower.
 
 In the second comparison, each listener writes a backlog to a FileHandler. The standard listener's
 records are already pickled and wait in a multiprocessing.Queue, which another process keeps full.
@@ -30,17 +31,17 @@ RECORDS = [  # from 100 log statements
 ]
 
 
-def _log(path: Path, threads: int, seconds: float, *, encode: bool = True) -> float:
-    module = load("mpqueue.logging")
-    logger, handler = logging.Logger("app"), module.QueueHandler(path)
+def _call_rate(handler: logging.Handler, threads: int, seconds: float) -> float:
+    logger = logging.Logger("app")
+    counts: list[int] = []
     logger.addHandler(handler)
-    if not encode:
-        body = module.encode(RECORDS[0])
-        handler.handle = lambda _record: handler.queue.put(body)
 
     def work() -> None:
+        count = 0
         while time.perf_counter() - started < seconds:
             logger.info("order %d of %s", 17, "somebody")
+            count += 1
+        counts.append(count)
 
     workers = [threading.Thread(target=work) for _ in range(threads)]
     started = time.perf_counter()
@@ -48,10 +49,27 @@ def _log(path: Path, threads: int, seconds: float, *, encode: bool = True) -> fl
         worker.start()
     for worker in workers:
         worker.join()
-    rate = len(handler.queue) / (time.perf_counter() - started)
+    return sum(counts) / (time.perf_counter() - started)
+
+
+def _log(path: Path, threads: int, seconds: float) -> float:
+    handler = load("mpqueue.logging").QueueHandler(path)
+    rate = _call_rate(handler, threads, seconds)
+    assert handler.dropped == 0
     handler.close()
     load("mpqueue").destroy(path)
     return rate
+
+
+class _SleepingHandler(logging.Handler):
+    def __init__(self, seconds: float) -> None:
+        super().__init__()
+        self._seconds, self._encode = seconds, load("mpqueue.logging").encode
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        self._encode(record)
+        time.sleep(self._seconds)
+        return True
 
 
 def _time_listener(kind: Any, queue: Any, file: Path) -> float:
@@ -101,16 +119,15 @@ def _standard(directory: Path) -> float:
 
 def _calls(options: harness.Options, directory: Path, key: str, title: str) -> harness.Report:
     one, many = harness.Row("1 thread", []), harness.Row("16 threads", [])
-    bare_one, bare_many = (harness.Row(f"{row.name}, bare put", []) for row in (one, many))
+    bound = harness.Row("16 threads, sleep only", [], "upper bound")
     path = directory / "calls"
     for _ in range(options.rounds):
-        for row, threads in (bare_one, 1), (bare_many, 16):
-            row.rates.append(_log(path, threads, options.seconds, encode=False))
         one.rates.append(_log(path, 1, options.seconds))
         many.rates.append(_log(path, 16, options.seconds))
-    report = harness.Report(title, [one, many, bare_one, bare_many])
+        bound.rates.append(_call_rate(_SleepingHandler(1 / one.rates[-1]), 16, options.seconds))
+    report = harness.Report(title, [one, many, bound])
     report.ratio(key, "16 threads relative to 1", many.name, one.name)
-    report.ratio(f"{key}/limit", "upper bound of that", bare_many.name, bare_one.name)
+    report.ratio(f"{key}/limit", "upper bound of that", bound.name, one.name)
     return report
 
 

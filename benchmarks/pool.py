@@ -1,9 +1,10 @@
 """Compare `WorkerPool` with other process pools and task queues, using two worker processes.
 
 Each system drains a backlog of 100-byte jobs that was prepared beforehand. mpqueue uses its default
-durability, and its time includes starting and stopping the workers and flushing the acks. The
-in-memory pools are started before the clock starts, and the task queues are timed only until their
-last job begins. The task queues store no results and do not flush each job to disk.
+durability, and its time includes starting and stopping the workers and flushing the acks. It forks
+its workers, as the other systems do. The in-memory pools are started before the clock starts, and
+the task queues are timed only until their last job begins. The task queues store no results and do
+not flush each job to disk.
 """
 
 from __future__ import annotations
@@ -70,7 +71,9 @@ class _WorkerPool(systems.System):
 
     def cycle(self, count: int) -> Iterator[None]:
         with _backlog(Path("queue"), count) as queue:
-            pool = load("mpqueue").WorkerPool(queue, self._job, processes=WORKERS)
+            pool = load("mpqueue").WorkerPool(
+                queue, self._job, processes=WORKERS, start_method="fork"
+            )
             yield
             summary = pool.run(until_empty=True)
             yield
