@@ -222,7 +222,9 @@ def main(orders: int, network: bool) -> int:
             links = [*veths]
         settings += ["--unixsocket", socket_path, "--dir", directory, "--appendonly", "yes"]
         broker = start("redis-server", *settings)
-        wait_until(socket_path.exists)
+        wait_until(lambda: socket_path.exists() or broker.poll() is not None)
+        if broker.poll() is not None:
+            sys.exit("redis-server did not start; check that this example is not already running")
         workers = [
             start(sys.executable, __file__, "work", socket_path, name) for name in ("one", "two")
         ]

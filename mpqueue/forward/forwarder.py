@@ -260,15 +260,9 @@ class Forwarder:
         """
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
-                reconciler = self._reconciler(file)
-                with reconciler.remembering_discards():
-                    found = reconciler.probe()
-                self.missing = reconciler.count_missing(found)
-                saved = file.state
-                if (saved.sink, saved.name) == (found.state.sink, found.state.name):
-                    # The next run must know of the loss even if it uses another sink.
-                    file.save(saved._replace(missing=self.missing))
-            return found.last
+                # With `acked`, the result shows the effect of a choice that is not final yet.
+                last, self.missing = self._reconciler(file).check(remember=self._acked is None)
+            return last
 
     def _open_state(self) -> StateFile:
         return StateFile(self._queue)

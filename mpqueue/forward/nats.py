@@ -272,11 +272,10 @@ class NatsSubject:
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
         if obstacle := find_obstacle(settings, self._subject):
-            raise SinkRefused(obstacle)
+            raise self._refusal(obstacle)
         if not self._options.allow_weak:
             version = self._running.version
             if weakness := find_weakness(settings, self._subject, version, self._clustered):
-                await self._running.await_all()
                 raise self._refusal(f"{weakness}, or pass --allow-weak")
             self._running.check_answered()
         self._trusts_removals = self._options.allow_weak and self._readers_remove
@@ -288,13 +287,12 @@ class NatsSubject:
     def _refusal(self, message: str) -> SinkRefused:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
-        Restoring the stream's earlier settings then cannot hide a loss. If the forwarder has passed
-        no receipt, its saved receipt may belong to another sink, and is changed only if it matches.
+        Restoring the stream's earlier settings then cannot hide a loss.
         """
-        ids = self._running.ids
         refusal = SinkRefused(message)
-        matching = None if self.receipt else ids | self._limits.to_save(ids)
-        refusal._distrust = partial(without_survivor, matching)
+        # The forwarder passes no receipt after a change of address. Its saved receipts may then
+        # describe another sink, so change only those that describe this stream.
+        refusal._distrust = partial(without_survivor, None if self.receipt else self._created)
         return refusal
 
     def _is_remote(self, cluster: Any) -> bool:

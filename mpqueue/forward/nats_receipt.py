@@ -92,14 +92,14 @@ class Receipt(NamedTuple):
         return cls(*fields)
 
 
-def without_survivor(ids: Iterable[str] | None, receipt: int) -> int:
-    """Return `receipt`, changed so that none of the servers with these ids matches it.
+def without_survivor(created: int | None, receipt: int) -> int:
+    """Return `receipt`, changed so that no running server matches it.
 
-    The next check then acts as if they had all restarted, and does not assume that readers removed
-    the missing messages. If `ids` is None, no server at all matches the result.
+    The next check then acts as if all servers had restarted, and does not assume that readers
+    removed the missing messages. If `created` is given, only a receipt with that value is changed.
     """
     saved = Receipt.unpack(receipt)
-    if not (saved.servers if ids is None else saved.has_survivor(ids)):
+    if not saved.servers or created not in (None, saved.created):
         return receipt
     changed = saved._replace(servers=1).pack()  # 0 would disable the check.
     return ~changed if receipt < 0 else changed

@@ -36,7 +36,8 @@ def compare_partitions(summary: int, listing: bytes, drained: bool) -> tuple[int
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
     added = {bounds for oid, bounds in hashes.items() if oid > highest}
     gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
-    replaced = dropped in added  # The earlier drop itself may have drained the queue's rows.
+    # Ignore `drained` here, because the earlier drop may have removed the queue's last unread rows.
+    replaced = dropped in added
     if any(gone) and not drained:
         oid, dropped, _ = gone
         rewritten = any(int(table) <= highest < int(file) for table, file, _ in lines)

@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -578,7 +579,7 @@ def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue, check
         with pytest.raises(forward.SinkLost):
             run(q, sink, strict=True)
     elsewhere = MemorySink()
-    with pytest.raises(forward.SinkLost, match="at most 90 records that the previous sink lacked"):
+    with pytest.raises(forward.SinkLost, match="at most 90 records that the previous"):
         run(q, elsewhere, name="other", acked="skip", strict=True)
     assert run(q, elsewhere, name="other", acked="skip").lost == 90
     assert run(q, elsewhere).lost == 0
@@ -739,3 +740,14 @@ def test_an_idle_forwarder_syncs_its_last_confirmation(
     q.put(b"1")
     steps = iter([list, list, check])  # The heartbeats precede the batch and two idle waits.
     forward.Forwarder(q, MemorySink()).run(heartbeat=lambda: next(steps)(), interval=0.01)
+
+
+def test_a_check_that_finds_a_loss_invalidates_the_receipt(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"kept", b"lost"])
+    run(q, sink)
+    sink.records.pop()
+    forward.Forwarder(q, sink).check()
+    with mock.patch.object(sink, "open", wraps=sink.open) as opened:
+        run(q, sink)
+    assert opened.call_args_list[0].args[0].receipt < 0

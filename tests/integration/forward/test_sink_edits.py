@@ -11,6 +11,7 @@ import pytest
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
+from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 
 __all__ = ["forward_once"]  # a fixture
@@ -137,15 +138,16 @@ def test_messages_that_a_lowered_limit_removed_require_a_choice(
     assert len({record.body for record in nats.stored(q.uuid)}) == 6
 
 
+@pytest.mark.parametrize(("host", "no_ack"), [("127.0.0.1", True), ("localhost", False)])
 def test_reverting_an_unsafe_edit_of_a_bounded_stream_does_not_hide_its_loss(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, host: str, no_ack: bool
 ) -> None:
     stream: dict[str, Any] = {"name": "mpq", "subjects": ["mpq.>"]}
     nats.call(lambda js: js.add_stream(**stream, discard="new", max_msgs=1000))
     open_queue().put_many([b"%d" % number for number in range(5)])
     forward_once(nats.url)
-    nats.call(lambda js: js.update_stream(**stream, discard="old", max_msgs=2))
-    forward_once(nats.url, code=7)
+    nats.call(lambda js: js.update_stream(**stream, discard="old", max_msgs=2, no_ack=no_ack))
+    forward_once(nats.url.replace("127.0.0.1", host), code=7)
     nats.call(lambda js: js.update_stream(**stream, discard="new", max_msgs=1000))
     assert "--acked resend" in forward_once(nats.url, code=7)
 
@@ -249,6 +251,8 @@ def test_only_unsafe_changes_to_time_partitions_require_a_choice(
             "mpq_message ATTACH PARTITION present FOR VALUES FROM ('2001-01-01') TO ('3000-01-01')"
         )
         assert "may have been replaced" in forward_once(postgres.url, code=7)
+        assert main(["forward", q.path, postgres.url, "--check", "--acked", "resend"]) == 5
+        forward_once(postgres.url, code=7)  # The check has not made the choice.
         assert "1 resent" in forward_once(postgres.url, "--acked", "resend")
 
         client.execute("DROP TABLE present")  # The forwarder now finds none of the queue's rows.
