@@ -207,8 +207,8 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     }
     status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
-    if (status == MPQ_OK ||
-        repeated) /* A signal handler may have forked, and this may be the child. */
+    /* A signal handler may have forked during the sleep, and this may be the child. */
+    if (status == MPQ_OK || repeated)
         status = mpq_consumer_check(consumer, error);
     if (status != MPQ_OK)
         return status;
