@@ -247,8 +247,9 @@ class Forwarder:
     def check(self) -> Offset | None:
         """Connect to the sink and verify that it matches the queue, without sending or acking.
 
-        The consumer role is held during the call. The call sets `missing`. Connecting can change
-        the sink: it may create the tables or the stream, and registers the queue in PostgreSQL.
+        The consumer role is held during the call. The call sets `missing`, and includes in `lost`
+        any loss that a failed run did not report. Connecting can change the sink: it may create the
+        tables or the stream, and registers the queue in PostgreSQL.
 
         Returns:
             The offset of the sink's last record from this queue, or None if it has none.
@@ -257,11 +258,14 @@ class Forwarder:
             ConsumerBusy: The queue already has a consumer.
             SinkUnavailable: The sink cannot be reached.
             SinkRefused: The sink is misconfigured or does not match this queue.
+            ValueError: `acked` was given. A sink applies that choice as soon as it is opened.
         """
+        if self._acked is not None:
+            raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
-                # With `acked`, the result shows the effect of a choice that is not final yet.
-                last, self.missing = self._reconciler(file).check(remember=self._acked is None)
+                last, self.missing = self._reconciler(file).check()
+                self.lost = self._reported_lost + file.state.unreported
             return last
 
     def _open_state(self) -> StateFile:
@@ -302,7 +306,9 @@ class Forwarder:
             heartbeat()
             try:
                 batch = feed.take(0 if once else self._linger, wait)
-            except Sealed:
+            except Sealed:  # No later run is likely, so check the sink once more.
+                reconciler.verify_bases()
+                reconciler.verify_offset()
                 return
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.loss_events += 1

@@ -223,7 +223,7 @@ class PostgresTables:
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
-        self._warned = self._checking = False
+        self._warned = False
         self.receipt = 0
         self.unverified: list[str] = []
         self._cluster = ""  # The system identifier, or "" if this user cannot read it.
@@ -236,7 +236,6 @@ class PostgresTables:
         """Implement `Sink.open`."""
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
-        self._checking = source.checking
         with self._errors(hidden=self._server_options):
             self._session = psycopg.connect(
                 self._url,
@@ -375,8 +374,7 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
             if self._table_was_replaced(last) and epoch and self._must_resend():
-                if not self._checking:
-                    self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
+                self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
                 epoch = next_seq = 0
         self._offset = epoch, next_seq
         return last if epoch else None

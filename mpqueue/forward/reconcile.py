@@ -125,7 +125,6 @@ class Reconciler:
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        self._checking = False
         self._exact = True
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
         self.exact = not file.state.unreported
@@ -268,17 +267,16 @@ class Reconciler:
         unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
         return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
-    def check(self, *, remember: bool) -> tuple[Offset | None, int]:
+    def check(self) -> tuple[Offset | None, int]:
         """Probe the sink, and return its offset and the number of acked items that it lacks.
 
-        If `remember` is true, a loss in the current sink is saved. The next run then knows of the
-        loss even if it uses another sink, or if other clients have hidden the evidence.
+        A loss in the current sink is saved. The next run then knows of the loss even if it uses
+        another sink, or if other clients have hidden the evidence.
         """
-        self._checking = True
         with self.remembering_discards():
             found = self.probe()
         missing, saved = self.count_missing(found), self._file.state
-        if remember and (saved.sink, saved.name) == (found.state.sink, found.state.name):
+        if (saved.sink, saved.name) == (found.state.sink, found.state.name):
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
@@ -393,11 +391,7 @@ class Reconciler:
         host = socket.gethostname()
         source = Source(
             uuid, state.name, host, state.offset, queue._files_uuid, state.receipt, renamed
-        )._replace(
-            acked=self._acked,
-            offered=(state.offered_epoch, state.offered_seq),
-            checking=self._checking,
-        )
+        )._replace(acked=self._acked, offered=(state.offered_epoch, state.offered_seq))
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         descriptors.reserve_standard_streams()

@@ -64,8 +64,6 @@ class Source(NamedTuple):
     delivered, or None to refuse. The result applies only to this occasion."""
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
-    checking: bool = False
-    """Whether the forwarder only checks the sink. The sink must not change its offset then."""
 
 
 class Records:

@@ -104,6 +104,8 @@ def run(args: argparse.Namespace) -> int:
         )
     if re.search("[:=@]", str(args.key_file)) and not os.path.exists(args.key_file):
         raise exit_codes.UsageError("--key-file looks like a URL; pass the path of a key file")
+    if args.check and args.acked:
+        raise exit_codes.UsageError("--check cannot preview --acked; omit one of the two options")
     sink = _sink(args)
     with key_file.open_queue(args.path, args.key_file) as queue:
         with exit_codes.as_usage_error(ValueError):
@@ -128,18 +130,21 @@ def run(args: argparse.Namespace) -> int:
                         f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
                         "next run resends or counts as lost"
                     )
+                if forwarder.lost:
+                    offset += f"; an earlier run found up to {count(forwarder.lost, 'item')} lost"
+                incomplete = forwarder.missing or forwarder.lost
                 unverified = list(getattr(sink, "unverified", ()))
                 if args.allow_weak:
                     unverified.append(
                         "whether the sink keeps confirmed items, because --allow-weak skips checks"
                     )
-                status = "connected" if unverified or forwarder.missing else "OK"
+                status = "connected" if unverified or incomplete else "OK"
                 output.report(
                     f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued"
                 )
                 for subject in unverified:
                     output.report(f"{sink.name}: unknown: {subject}")
-                return exit_codes.CORRUPT if forwarder.missing else exit_codes.OK
+                return exit_codes.CORRUPT if incomplete else exit_codes.OK
             return _forward(forwarder, args.once)
         except SinkRefused as error:
             output.report(f"{sink.name}: {error}")

@@ -202,7 +202,10 @@ def test_checking_another_sink_or_using_a_wrong_url_keeps_the_offset_and_name(
     q, emptied = open_queue(), MemorySink()
     q.put(b"1")
     run(q, MemorySink(), name="orders")
-    forward.Forwarder(q, forward.open_sink("exec:cat"), acked="skip").check()
+    with pytest.raises(forward.SinkRefused):
+        forward.Forwarder(q, forward.open_sink("exec:cat")).check()
+    with pytest.raises(ValueError, match="cannot apply acked"):
+        forward.Forwarder(q, forward.open_sink("exec:cat"), acked="skip").check()
     with pytest.raises(forward.SinkRefused):
         run(q, forward.open_sink(f"file:{q.path}"))
     assert run(q, emptied).resent == 1
@@ -751,3 +754,30 @@ def test_a_check_that_finds_a_loss_invalidates_the_receipt(open_queue: OpenQueue
     with mock.patch.object(sink, "open", wraps=sink.open) as opened:
         run(q, sink)
     assert opened.call_args_list[0].args[0].receipt < 0
+
+
+def test_a_rollback_just_before_the_queue_is_sealed_is_repaired(open_queue: OpenQueue) -> None:
+    def roll_back_and_seal() -> None:
+        if not len(q) and not q.stats().sealed:
+            sink.records.pop()
+            q.seal()
+
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"kept", b"lost"])
+    forwarder = forward.Forwarder(q, sink, on_warning=lambda text: None)
+    forwarder.run(heartbeat=roll_back_and_seal)
+    assert (forwarder.resent, len(sink.records)) == (1, 2)
+
+
+def test_a_check_reports_a_loss_that_a_failed_run_found(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(segment_size=1 << 18), MemorySink()
+    for _ in range(20):
+        q.put_many([bytes(20_000)] * 5)
+    run(q, sink)
+    sink.records.clear()
+    failed = forward.Forwarder(q, sink, on_warning=lambda text: None)
+    with pytest.raises(KeyboardInterrupt):
+        failed.run(heartbeat=mock.Mock(side_effect=KeyboardInterrupt))
+    checker = forward.Forwarder(q, sink)
+    checker.check()
+    assert checker.lost == failed.lost > 0

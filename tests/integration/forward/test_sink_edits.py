@@ -251,7 +251,7 @@ def test_only_unsafe_changes_to_time_partitions_require_a_choice(
             "mpq_message ATTACH PARTITION present FOR VALUES FROM ('2001-01-01') TO ('3000-01-01')"
         )
         assert "may have been replaced" in forward_once(postgres.url, code=7)
-        assert main(["forward", q.path, postgres.url, "--check", "--acked", "resend"]) == 5
+        assert main(["forward", q.path, postgres.url, "--check", "--acked", "resend"]) == 2
         forward_once(postgres.url, code=7)  # The check has not made the choice.
         assert "1 resent" in forward_once(postgres.url, "--acked", "resend")
 
