@@ -212,7 +212,12 @@ class Forwarder:
                         with reconciler.remembering_discards():
                             self._connect(reconciler, file, lost_before)
                             sequencer.resume_after(offset_of(ledger.sink))
-                            self._pump(feed, reconciler, once, heartbeat, interval)
+                            try:
+                                self._pump(feed, reconciler, once, heartbeat, interval)
+                            except Sealed:
+                                # No later run is likely, so check the sink once more. Only a new
+                                # connection is sure to reach the broker's current leader.
+                                self._connect(reconciler, file, lost_before)
                         reported = True
                         return
                     except SinkUnavailable as error:
@@ -306,10 +311,6 @@ class Forwarder:
             heartbeat()
             try:
                 batch = feed.take(0 if once else self._linger, wait)
-            except Sealed:  # No later run is likely, so check the sink once more.
-                reconciler.verify_bases()
-                reconciler.verify_offset()
-                return
             except Corrupt as error:  # The consumer has skipped the corrupt data.
                 self.loss_events += 1
                 self._warn(str(error))

@@ -131,7 +131,7 @@ def run(args: argparse.Namespace) -> int:
                         "next run resends or counts as lost"
                     )
                 if forwarder.lost:
-                    offset += f"; an earlier run found up to {count(forwarder.lost, 'item')} lost"
+                    offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
                 incomplete = forwarder.missing or forwarder.lost
                 unverified = list(getattr(sink, "unverified", ()))
                 if args.allow_weak:

@@ -756,10 +756,15 @@ def test_a_check_that_finds_a_loss_invalidates_the_receipt(open_queue: OpenQueue
     assert opened.call_args_list[0].args[0].receipt < 0
 
 
-def test_a_rollback_just_before_the_queue_is_sealed_is_repaired(open_queue: OpenQueue) -> None:
+def test_a_failover_just_before_the_queue_is_sealed_is_repaired(open_queue: OpenQueue) -> None:
+    def open_new_leader(source: forward.Source) -> None:
+        sink.records.pop()  # The old connection would never have shown this loss.
+        del sink.open
+        sink.open(source)
+
     def roll_back_and_seal() -> None:
         if not len(q) and not q.stats().sealed:
-            sink.records.pop()
+            sink.open = open_new_leader
             q.seal()
 
     q, sink = open_queue(), MemorySink()
