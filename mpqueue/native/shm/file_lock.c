@@ -96,6 +96,15 @@ void mpq_file_lock_release(struct mpq_queue *queue, struct mpq_file_lock *file_l
     file_lock->map = NULL;
 }
 
+/* Returns true if the previous holder of the open lock still has its lock on all member bytes. The
+ * kernel can release the two locks in either order, for example if that process is killed. The
+ * remaining lock would look like a live member, so the caller would skip recovery. No member locks
+ * the first byte of the range, because incarnations start at 1. */
+static bool exclusive_lock_remains(struct mpq_queue *queue)
+{
+    return queue->io->locked(queue->io, mpq_meta_fd(queue), MPQ_BYTE_MEMBERS) == 1;
+}
+
 mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
                                  const struct mpq_call *call, struct mpq_file_lock *file_lock,
                                  const char *lock_name, struct mpq_error *error)
@@ -109,6 +118,10 @@ mpq_status mpq_file_lock_acquire(struct mpq_queue *queue, uint64_t offset,
             mpq_max64(call->deadline_ns, queue->io->monotonic_ns(queue->io) + MPQ_GRACE_NS);
     for (;;) {
         int rc = mpq_file_lock_try(queue, offset, 1, file_lock);
+        if (rc == 0 && offset == MPQ_BYTE_OPEN && exclusive_lock_remains(queue)) {
+            mpq_file_lock_release(queue, file_lock);
+            rc = 1;
+        }
         if (rc == 0)
             return MPQ_OK;
         if (rc < 0) {
