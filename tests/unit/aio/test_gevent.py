@@ -34,7 +34,8 @@ q = mpqueue.Queue(sys.argv[1], capacity=2)
 """
 _PATCH_FIRST = "monkey.patch_all(); import mpqueue"
 _cooperative = pytest.mark.skipif(
-    "__import__('sysconfig').get_config_var('Py_GIL_DISABLED')", reason="waits block and warn"
+    "__import__('sysconfig').get_config_var('Py_GIL_DISABLED')",
+    reason="on free-threaded Python, a wait cannot switch greenlets, so it blocks and warns",
 )
 
 
