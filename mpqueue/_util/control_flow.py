@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import bisect
 import dis
-import sys
 from collections.abc import Container, Iterable
 from types import CodeType
 
@@ -90,19 +89,3 @@ class ControlFlow:
             else:
                 listed = False
         return found
-
-
-def always_raises(function: object) -> bool:
-    """Return whether every path through `function` ends in `raise` or `exit()`.
-
-    The functions that it calls are not inspected, so the result can be a false negative.
-    """
-    if not isinstance(code := getattr(function, "__code__", None), CodeType):
-        return function is sys.exit
-    flow = ControlFlow(code)
-    names = (each for each in flow.instructions.values() if each.opcode in dis.hasname)
-    exits = {each.offset for each in names if each.argval == "exit"}
-    if "sys" not in code.co_names:  # The name may be a method, as in `application.exit()`.
-        exits = {each for each in exits if flow.instructions[each].opname == "LOAD_GLOBAL"}
-    reached = flow.reachable({0, *flow.handlers}, exits)
-    return not any(flow.instructions[each].opname.startswith("RETURN_") for each in reached)

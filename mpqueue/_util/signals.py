@@ -1,9 +1,6 @@
 """Conventions that all signal handlers follow."""
 
 import signal
-from functools import partial
-
-from mpqueue._util.control_flow import always_raises
 
 DUPLICATE_WINDOW_S = 0.1
 """Signals that arrive within this many seconds of the first signal count as duplicates.
@@ -30,13 +27,3 @@ def not_ignored(*numbers: int) -> list[int]:
     Installing a handler for an ignored signal would break nohup and shell background jobs.
     """
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
-
-
-def handler_raises(number: int) -> bool | None:
-    """Return whether the signal's Python handler always raises, or None if it has no handler."""
-    handler = signal.getsignal(number)
-    if not callable(handler):
-        return None
-    while isinstance(handler, partial):
-        handler = handler.func
-    return handler is signal.default_int_handler or always_raises(handler)

@@ -28,7 +28,7 @@ static int task_cancellations(struct state *state)
 
 struct block_events block_events(struct state *state)
 {
-    interrupts_keep_watching();
+    interrupts_watch();
     return (struct block_events){task_cancellations(state), interrupts_count(), puts_started};
 }
 

@@ -183,7 +183,7 @@ static PyObject *fast_get(PyObject *object, PyObject *const *args, Py_ssize_t na
                           PyObject *kwnames)
 {
     struct queue_object *queue = (struct queue_object *)object;
-    interrupts_keep_watching();
+    interrupts_watch();
     struct tasks_object *tasks = (struct tasks_object *)Py_XNewRef(queue->tasks);
     PyObject *value = NULL;
     if (tasks && tasks->consumer && !is_handling_exception() &&

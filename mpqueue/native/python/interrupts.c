@@ -1,93 +1,67 @@
-/* interrupts.c - Notice SIGINT and SIGTERM even if the application catches the resulting exception.
+/* interrupts.c - Keep the count of interruptions by SIGINT and SIGTERM.
  *
- * A `with item:` block that catches KeyboardInterrupt or SystemExit ends normally although its work
- * is unfinished. Python keeps no record of a caught exception, so this file counts the signals that
- * cause one. It puts its own handler in front of Python's for both signals.
+ * mpqueue/_util/interrupts.py wraps the Python handlers of both signals and decides which signals
+ * are interruptions. The count is kept here because every `with item:` block reads it twice.
  *
- * I1. A signal is counted only if its Python handler always raises. Any other signal only sets
- *     `signaled`.
- * I2. Every signal is passed on, so the application behaves as it would without this file.
- * I3. signal.signal() removes the handlers of this file, and asyncio.run() calls it. The handlers
- *     are therefore installed again when the work on an item begins. */
+ * I1. Every signal is passed on, so the application behaves as it would without this file.
+ * I2. Only the main thread can wrap an existing Python handler. If another thread comes first, it
+ *     installs a C handler that only sets `signaled`. That happens at most once for each signal,
+ *     so handlers that pass signals on cannot form a cycle. */
 #include "python/module.h"
 
 #include <signal.h>
 #include <stdatomic.h>
-#include <time.h>
 
 static atomic_uint received;
 static atomic_bool signaled;
-static atomic_llong watched_at;
-static void (*_Atomic python_handler)(int);
+static atomic_bool watching; /* whether the main thread has wrapped the handlers */
+static _Thread_local pid_t tried_in; /* the process in which this thread has called watch() */
+static void (*_Atomic next_handler[2])(int); /* indexed by `number == SIGTERM` */
 
 static void note_signal(int number)
 {
     atomic_store(&signaled, true);
-    python_handler(number);
+    next_handler[number == SIGTERM](number);
 }
 
-static void count_signal(int number)
-{
-    atomic_fetch_add(&received, 1);
-    python_handler(number);
-}
-
-/* Returns whether Python's own C handler, which is the same for all signals, is installed.
- *
- * Another library's handler may itself pass the signal on to this file, so wrapping that handler
- * could cause infinite recursion. */
-static bool may_wrap(int number, struct sigaction *action)
-{
-    return sigaction(number, NULL, action) == 0 && (action->sa_flags & SA_SIGINFO) == 0 &&
-           action->sa_handler != SIG_DFL && action->sa_handler != SIG_IGN &&
-           (!python_handler || action->sa_handler == python_handler);
-}
-
-/* Returns whether this file's handler for the signal was missing. */
-static bool watch(int number)
+/* Returns whether the signal's current Python handler, if it has one, is now wrapped. */
+static bool watch(PyObject *module, int number)
 {
     struct sigaction action;
-    if (!may_wrap(number, &action))
+    if (sigaction(number, NULL, &action) < 0)
         return false;
-    PyObject *module = PyImport_ImportModule("mpqueue._util.signals");
-    PyObject *raises = module ? PyObject_CallMethod(module, "handler_raises", "i", number) : NULL;
+    PyObject *result = PyObject_CallMethod(module, "watch", "i", number);
+    const bool wrapped = result != NULL, replaced = result == Py_True;
+    Py_XDECREF(result);
     error_ignore();
-    /* Check again, because other threads and signal handlers may have run during that call. */
-    if (raises && raises != Py_None && may_wrap(number, &action)) {
-        python_handler = action.sa_handler;
-        action.sa_handler = raises == Py_True ? count_signal : note_signal;
+    if (replaced) {
+        /* Wrapping has reset the C handler and its flags, which another library may have set. */
+        (void)sigaction(number, &action, NULL);
+    } else if (!wrapped && !next_handler[number == SIGTERM] &&
+               sigaction(number, NULL, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&
+               action.sa_handler != SIG_DFL && action.sa_handler != SIG_IGN) {
+        next_handler[number == SIGTERM] = action.sa_handler;
+        action.sa_handler = note_signal;
         (void)sigaction(number, &action, NULL);
     }
-    Py_XDECREF(raises);
-    Py_XDECREF(module);
-    return true;
-}
-
-static long long clock_tick(void)
-{
-    struct timespec now;
-    (void)clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
-    return now.tv_sec * 1000000000LL + now.tv_nsec;
+    return wrapped;
 }
 
 void interrupts_watch(void)
 {
-    (void)watch(SIGINT);
-    (void)watch(SIGTERM);
-    /* Programs often install their handlers just after they open the consumer. */
-    atomic_store_explicit(&watched_at, 0, memory_order_relaxed);
-}
-
-void interrupts_keep_watching(void)
-{
-    /* The two system calls cost as much as a delivery. Make them only once per clock tick, unless
-     * the program keeps replacing the handlers. */
-    const long long tick = clock_tick();
-    if (LIKELY(tick == atomic_load_explicit(&watched_at, memory_order_relaxed)))
+    if (LIKELY(atomic_load_explicit(&watching, memory_order_relaxed)) || tried_in == current_pid())
         return;
-    const bool missed_sigint = watch(SIGINT), missed_sigterm = watch(SIGTERM);
-    if (!missed_sigint && !missed_sigterm)
-        atomic_store_explicit(&watched_at, tick, memory_order_relaxed);
+    PyObject *module = PyImport_ImportModule("mpqueue._util.interrupts");
+    error_ignore();
+    if (module) {
+        const bool sigint = watch(module, SIGINT), sigterm = watch(module, SIGTERM);
+        if (sigint && sigterm)
+            atomic_store_explicit(&watching, true, memory_order_relaxed);
+        Py_DECREF(module);
+    }
+    /* The main thread tries again, because a signal may have interrupted this attempt. */
+    if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
+        tried_in = current_pid();
 }
 
 bool is_main_thread(void)
@@ -110,6 +84,15 @@ bool cancellation_is_shutdown(void)
 PyObject *module_cancellation_is_shutdown(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
     return PyBool_FromLong(cancellation_is_shutdown());
+}
+
+PyObject *module_note_signal(PyObject *Py_UNUSED(module), PyObject *interrupted)
+{
+    if (interrupted == Py_True)
+        atomic_fetch_add(&received, 1);
+    else
+        atomic_store(&signaled, true);
+    Py_RETURN_NONE;
 }
 
 PyObject *module_interrupts(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))

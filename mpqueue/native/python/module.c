@@ -115,8 +115,10 @@ static PyMethodDef functions[] = {
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},
     {"puts_started", module_puts_started, METH_NOARGS, "Return the number of count_put() calls."},
+    {"note_signal", module_note_signal, METH_O,
+     "Record SIGINT or SIGTERM. The argument says whether the signal counts as an interruption."},
     {"interrupts", module_interrupts, METH_NOARGS,
-     "Return how often SIGINT or SIGTERM has raised an exception in this thread.\n"
+     "Return how often SIGINT or SIGTERM has interrupted this thread.\n"
      "Only signals that arrive after the first call are counted."},
     {"create_semaphore", module_create_semaphore, METH_VARARGS,
      "Create a named semaphore with the given mode and the value 0, unless it exists."},

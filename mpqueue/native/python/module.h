@@ -697,11 +697,9 @@ PyObject *module_count_put(PyObject *module, PyObject *ignored);
 PyObject *module_puts_started(PyObject *module, PyObject *ignored);
 
 bool is_main_thread(void);
-/* Starts counting the signals that raise an exception (see interrupts.c). This may run Python code,
- * but it never raises. */
+/* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run
+ * Python code, but it never raises. It is cheap enough to call for every item. */
 void interrupts_watch(void);
-/* Like interrupts_watch(), but cheap enough to call for every item. */
-void interrupts_keep_watching(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */
 unsigned interrupts_count(void);
@@ -709,6 +707,7 @@ unsigned interrupts_count(void);
  * asyncio.run() is stopping, or the program has handled SIGINT or SIGTERM without an exception. */
 bool cancellation_is_shutdown(void);
 PyObject *module_cancellation_is_shutdown(PyObject *module, PyObject *ignored);
+PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 /* Call this function just before closing, so that the close does not use up attempts needlessly.
  *

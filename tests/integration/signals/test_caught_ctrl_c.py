@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import mpqueue
+from conftest import RunPython
 from mpqueue.inbox import Inbox, TransactionError
 from mpqueue.stores import SqliteStore, StoreQueue
 
@@ -43,6 +44,16 @@ def raise_exit(number: int, _: object) -> None:
     raise SystemExit(128 + number)
 
 
+def exit_through_a_helper(number: int, frame: object) -> None:
+    raise_exit(number, frame)
+
+
+class Service:
+    def __call__(self, number: int, _: object) -> None:
+        if number:
+            sys.exit()
+
+
 def exit_on_another_signal(number: int, _: object) -> None:
     if number != signal.SIGINT:
         sys.exit(1)
@@ -53,7 +64,7 @@ def call_a_method_named_exit(*_: object) -> None:
 
 
 @pytest.mark.parametrize(
-    "handler", [signal.default_int_handler, lambda *_: sys.exit(), raise_exit, partial(raise_exit)]
+    "handler", [signal.default_int_handler, partial(raise_exit), exit_through_a_helper, Service()]
 )
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_with_block_releases_the_interrupted_item(q: Any, number: int, handler: Any) -> None:
@@ -157,3 +168,95 @@ def test_other_threads_are_not_interrupted(q: Any) -> None:
         work(b"interrupted")
         thread.submit(item.__exit__, None, None, None).result()
     assert len(q) == 5
+
+
+async def work_async(body: bytes) -> None:
+    if body == b"interrupted":
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.Event().wait()
+
+
+def test_a_block_that_catches_ctrl_c_from_asyncio_run_does_not_ack(q: Any) -> None:
+    with q.consumer() as consumer:
+        for item in consumer.drain():
+            with item, suppress(KeyboardInterrupt):
+                asyncio.run(work_async(item.body))
+        assert remaining(consumer) == [b"interrupted"]
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def test_ctrl_c_is_noticed_after_the_block_has_called_asyncio_run(q: Any) -> None:
+    for _ in range(6):
+        body = q.get()
+        asyncio.run(work_async(b""))
+        work(body)
+        q.task_done()
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+def test_a_handler_that_prepares_for_a_second_ctrl_c_lets_the_item_finish(q: Any) -> None:
+    signal.signal(signal.SIGINT, lambda number, _: signal.signal(number, previous))
+    previous = signal.default_int_handler
+    with q.consumer() as consumer:
+        for item in consumer.drain():
+            with item:
+                work(item.body)
+    assert len(q) == 0
+
+
+def test_the_application_sees_only_its_own_handlers_and_frames(q: Any) -> None:
+    with q.consumer():
+        previous = signal.signal(signal.SIGINT, raise_exit)
+        with pytest.raises(SystemExit) as raised:
+            signal.raise_signal(signal.SIGINT)
+        assert signal.signal(signal.SIGINT, previous) is raise_exit
+    assert previous is signal.default_int_handler
+    assert [entry.name for entry in raised.traceback][1:] == ["raise_exit"]
+
+
+@pytest.mark.parametrize("thread", ["main", "other"])
+def test_a_native_handler_stays_installed(run_python: RunPython, spool: Path, thread: str) -> None:
+    script = """
+        import faulthandler, signal, sys, mpqueue
+        from concurrent.futures import ThreadPoolExecutor
+
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        faulthandler.register(signal.SIGTERM, sys.stdout, chain=True)
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            call = ThreadPoolExecutor().submit(q.consumer if sys.argv[2] == "other" else int)
+            with call.result() or q.consumer() as consumer, consumer.reserve():
+                try:
+                    signal.raise_signal(signal.SIGTERM)
+                except SystemExit:
+                    pass
+            print("left:", len(q))
+        """
+    output = run_python(script, spool, thread)
+    assert "most recent call first" in output and output.endswith("left: 1\n")
+
+
+def test_a_loop_in_another_thread_notices_the_signal(run_python: RunPython, spool: Path) -> None:
+    script = """
+        import asyncio, contextlib, signal, sys, threading, mpqueue
+
+        async def main():
+            global cancel
+            loop, task = asyncio.get_running_loop(), asyncio.current_task()
+            cancel = lambda: loop.call_soon_threadsafe(task.cancel)
+            with q.consumer() as consumer, consumer.reserve():
+                with contextlib.suppress(asyncio.CancelledError):
+                    started.set()
+                    await asyncio.Event().wait()
+
+        signal.signal(signal.SIGTERM, lambda *_: cancel())
+        with mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"job")
+            started = threading.Event()
+            (thread := threading.Thread(target=asyncio.run, args=[main()])).start()
+            started.wait()
+            signal.raise_signal(signal.SIGTERM)
+            thread.join()
+            print(len(q))
+        """
+    assert run_python(script, spool) == "1\n"

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
-import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -63,13 +62,6 @@ def is_finalizer(frame: FrameType | None) -> bool:
     return frame is not None
 
 
-@pytest.fixture(autouse=True)
-def _restore_sigterm() -> Iterator[None]:
-    previous = signal.getsignal(signal.SIGTERM)
-    yield
-    signal.signal(signal.SIGTERM, previous)
-
-
 @pytest.mark.parametrize("use", [open_a_consumer, fail_an_item, ack_an_item_in_a_loop])
 def test_no_call_discards_a_keyboard_interrupt(
     spool: Path, use: Callable[[mpqueue.Queue], None]
@@ -79,7 +71,6 @@ def test_no_call_discards_a_keyboard_interrupt(
         use(q)  # Finish the lazy imports, because importlib itself can discard an interrupt.
     for calls in itertools.count(1):
         interrupter = Interrupter(calls)
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # The consumer inspects a new handler.
         with mpqueue.Queue(spool) as q:
             q.put(b"job")
             with suppress(KeyboardInterrupt):
@@ -90,4 +81,4 @@ def test_no_call_discards_a_keyboard_interrupt(
                     sys.setprofile(None)
                 assert interrupter.calls > 0, f"the interrupt in call {calls} was discarded"
                 break
-    assert calls > 5
+    assert calls > 3
