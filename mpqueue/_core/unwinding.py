@@ -57,7 +57,7 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     SystemExit, KeyboardInterrupt and cancellations always end the work. An ordinary exception does
     so only if it will propagate, because an `except` block may still finish the work. For example,
     `except Empty:` may write out the items collected so far. If `stack` is given, an exception in a
-    coroutine that awaits this thread is considered too.
+    coroutine that awaits this thread or task is considered too.
 
     If no such exception is active, return the exception that the `forwarding` decorator saved, or
     else a cancellation of the current asyncio task, or else None.

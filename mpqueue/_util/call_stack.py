@@ -3,6 +3,9 @@
 The call stack of a thread that runs `await asyncio.to_thread(function)` ends in the executor. This
 module extends it with the coroutines that are waiting for the function. asyncio has no public way
 to find them, so the result is simply shorter if its internals are not recognized.
+
+asyncio.shield() runs a coroutine in a new task, as does wait_for() before Python 3.12. Such a task
+inherits the exception that the waiting task is handling, as a directly awaited coroutine would.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ class Stack:
 
     frames: list[FrameType]  # Innermost first, including the frames of awaiting coroutines.
     task: Any  # The asyncio task in another thread that is waiting for this thread, or None.
-    error: BaseException | None  # The exception that the task is handling.
+    error: BaseException | None  # The exception that the awaiting coroutines are handling.
 
     @property
     def caller(self) -> CodeType | None:
@@ -57,11 +60,25 @@ def capture(depth: int) -> Stack:
     if len(frames) >= 5 and frames[-5].f_code.co_qualname == "_WorkItem.run":
         future = frames[-5].f_locals["self"].future
     elif len(frames) < 3 or (future := _anyio_future(frames[-3])) is None:
-        return Stack(frames, None, None)
+        loop = running_loop()
+        task = loop and sys.modules["asyncio"].current_task(loop)
+        return Stack(frames, None, task and _inherited_error(task))
     task = _awaiting_task(future, 0 if hasattr(future, "_mpqueue_error") else _SUSPEND_SECONDS)
     if task is not None:
         _last_call.references = weakref.ref(future), weakref.ref(task)
-    link, error, end = task and task.get_coro(), None, len(frames)
+    awaiting, error = _suspended_stack(task) if task else ([], None)
+    inherited = task and _inherited_error(task)
+    # Save the exception that the task is handling at the first capture() of this executor call, and
+    # report the same one at every later capture(). If the task fails later, that does not affect
+    # the work in this thread, so that failure must not be reported.
+    future._mpqueue_error = error = getattr(future, "_mpqueue_error", error or inherited)
+    return Stack(frames + awaiting, task, error)
+
+
+def _suspended_stack(task: Any) -> tuple[list[FrameType], BaseException | None]:
+    """Return the frames of a suspended task, innermost first, and the exception that it handles."""
+    link, error = task.get_coro(), None
+    frames: list[FrameType] = []
     while link is not None:
         if not isinstance(link, CoroutineType | AsyncGeneratorType):
             # `link` may be advancing an asynchronous generator. It has no attribute that names the
@@ -77,12 +94,47 @@ def capture(depth: int) -> Stack:
         else:
             frame, link = link.ag_frame, link.ag_await
         if frame is not None:
-            frames.insert(end, frame)
-    # Save the exception that the task is handling at the first capture() of this executor call, and
-    # report the same one at every later capture(). If the task fails later, that does not affect
-    # the work in this thread, so that failure must not be reported.
-    future._mpqueue_error = error = getattr(future, "_mpqueue_error", error)
-    return Stack(frames, task, error)
+            frames.insert(0, frame)
+    return frames, error
+
+
+def _inherited_error(task: Any) -> BaseException | None:
+    """Return the exception of the task that waits for `task` through shield() or wait_for().
+
+    As for an executor call, the first result is saved. A task that was already using the queue is
+    therefore not affected if another task fails and then waits for it.
+    """
+    if not hasattr(task, "_mpqueue_error"):
+        outer = task
+        while (following := _guarding_future(outer)) is not None:
+            outer = following
+        waiter = None if outer is task else _task_awaiting(outer)
+        task._mpqueue_error = waiter and (_suspended_stack(waiter)[1] or _inherited_error(waiter))
+    error: BaseException | None = task._mpqueue_error
+    return error
+
+
+def _guarding_future(future: Any) -> Any:
+    """Return the future that shield() or wait_for() completes when `future` is done, or None."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if getattr(getattr(callback, "func", None), "__name__", "") == "_release_waiter":
+            return callback.args[0]
+        if getattr(callback, "__qualname__", "") == "shield.<locals>._inner_done_callback":
+            return _closure_value(callback, "outer")
+    return None
+
+
+def _task_awaiting(future: Any) -> Any:
+    """Return a task that is suspended in `await future`, or None."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        if isinstance(task := getattr(callback, "__self__", None), sys.modules["asyncio"].Task):
+            return task
+    return None
+
+
+def _closure_value(function: Any, name: str) -> Any:
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    return cells[name].cell_contents if name in cells else None
 
 
 def is_application(frame: FrameType) -> bool:
@@ -143,9 +195,8 @@ def _awaiting_task(future: Any, timeout: float) -> Any:
     running = asyncio.current_task(loop)
     while True:
         suspended = running is None or asyncio.current_task(loop) is not running
-        for callback, _ in getattr(wrapper, "_callbacks", None) or ():
-            if isinstance(task := getattr(callback, "__self__", None), asyncio.Task):
-                return task
+        if (task := _task_awaiting(wrapper)) is not None:
+            return task
         if suspended or wrapper.done() or not _pause(deadline):
             return None
 
@@ -156,8 +207,7 @@ def _wrapper(future: Any) -> Any:
         return future
     for callback in getattr(future, "_done_callbacks", ()):
         if getattr(callback, "__module__", None) == "asyncio.futures":
-            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__, strict=True))
-            return cells["destination"].cell_contents if "destination" in cells else None
+            return _closure_value(callback, "destination")
     return None
 
 

@@ -361,3 +361,52 @@ def test_a_function_in_an_anyio_thread_sees_the_awaiting_coroutine(q: Any) -> No
     with pytest.raises(ZeroDivisionError):
         asyncio.run(main())
     assert left(q) == (1, 1)
+
+
+def wait_for(awaitable: Any) -> Any:
+    return asyncio.wait_for(awaitable, 60)
+
+
+@pytest.mark.parametrize("guard", [asyncio.shield, wait_for, lambda c: wait_for(asyncio.shield(c))])
+@pytest.mark.parametrize("threaded", [False, True])
+def test_a_guarded_cleanup_sees_the_awaiting_coroutine(q: Any, guard: Any, threaded: bool) -> None:
+    async def clean_up() -> None:
+        await asyncio.sleep(0)
+        q.task_done()
+
+    async def handle(error: type[BaseException] | None) -> None:
+        await asyncio.to_thread(q.get)
+        try:
+            if error:
+                raise error
+        finally:
+            await guard(asyncio.to_thread(finish, q) if threaded else clean_up())
+
+    async def main() -> None:
+        for error in (None, ValueError, asyncio.CancelledError):
+            with suppress(ValueError, asyncio.CancelledError):
+                await handle(error)
+
+    asyncio.run(main())
+    assert left(q) == (1, 1)
+    assert [letter.body for letter in q.dead] == [b"b"]
+
+
+def test_a_worker_task_is_not_affected_by_a_failing_task_that_waits_for_it(q: Any) -> None:
+    async def work() -> None:
+        for _ in range(3):
+            fetch(q)
+            await asyncio.sleep(0)
+            finish(q)
+
+    async def main() -> None:
+        worker = asyncio.create_task(work())
+        try:
+            await asyncio.sleep(0)
+            raise KeyError
+        finally:
+            await wait_for(worker)
+
+    with pytest.raises(KeyError):
+        asyncio.run(main())
+    assert left(q) == (0, 0)
