@@ -83,6 +83,20 @@ def test_get_acks_only_the_items_that_were_read(
         assert bodies == [b"one", b"two", b"end"][3 - left :]
 
 
+def test_get_does_not_ack_an_item_that_a_tcp_peer_has_not_received(spool: Path) -> None:
+    with mpqueue.Queue(spool) as queue, socket.create_server(("127.0.0.1", 0)) as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        queue.put(b"x" * 30_000)  # The item fits in the sender's buffer, but not in the receiver's.
+        command = [sys.executable, "-P", "-m", "mpqueue", "get", str(spool)]
+        with (
+            socket.create_connection(server.getsockname()) as connection,
+            forked.Popen(command, stdout=connection.fileno()) as get,
+            server.accept()[0] as peer,
+        ):
+            select.select([peer], [], [])
+        assert (get.returncode != 0, len(queue)) == (True, 1)
+
+
 def test_get_keeps_its_leases_while_the_reader_is_slow(spool: Path) -> None:
     with mpqueue.Queue(spool, lease_timeout=0.2) as queue:
         queue.put(b"job")

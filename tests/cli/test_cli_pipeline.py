@@ -204,3 +204,19 @@ def test_input_that_arrives_in_packets_is_read_completely(kind: str) -> None:
         writer.close()
         bodies += [entry.body for batch in batches for entry in batch]
     assert bodies == [b"one", b"two", b"three", b"four"]
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_SEQPACKET])
+def test_an_empty_message_does_not_end_the_input(kind: int) -> None:
+    reading, writing = socket.socketpair(type=kind)
+    with reading, writing:
+        for message in (b"", b"one\n", b"", b"", b"two\n"):
+            writing.send(message)
+        if kind == socket.SOCK_SEQPACKET:
+            writing.close()
+        bodies = []
+        for batch in framing.read_batches(reading.fileno(), "lines"):
+            bodies += [entry.body for entry in batch]
+            if len(bodies) == 2:
+                reading.shutdown(socket.SHUT_RD)  # A datagram socket has no other end of file.
+    assert bodies == [b"one", b"two"]

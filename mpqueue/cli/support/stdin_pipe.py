@@ -8,9 +8,11 @@ item. If `put` refuses the item or is killed, the item stays in queue A.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import select
 import stat
+import termios
 from collections.abc import Callable, Iterator
 
 from mpqueue._util import linux, progress
@@ -124,9 +126,21 @@ class _Socket:
 
         self._connection = stack.enter_context(socket.socket(fileno=os.dup(descriptor)))
         self._flags = socket.MSG_PEEK
+        self._closed = select.poll()
+        self._closed.register(descriptor, select.POLLRDHUP)
+        self._has_messages = self._connection.type != socket.SOCK_STREAM
 
     def peek(self, size: int) -> bytes:
-        return self._connection.recv(size, self._flags)
+        # recv() returns no data both for an empty message and at the end of the input.
+        while not (data := self._connection.recv(size, self._flags)) and not self._ended():
+            self.take(1)
+        return data
+
+    def _ended(self) -> bool:
+        if not self._has_messages:
+            return True
+        closed = self._closed.poll(0)
+        return bool(closed) and not any(fcntl.ioctl(self._connection, termios.FIONREAD, bytes(4)))
 
     def take(self, size: int) -> bytes:
         return self._connection.recv(size)
