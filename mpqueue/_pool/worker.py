@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import multiprocessing.process
 import os
 import select
 import signal
 import time
+import weakref
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -18,6 +20,19 @@ from mpqueue._pool.capture import Capture, JobOutput
 from mpqueue._pool.channel import END, JOB, QUIT, Channel
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
+
+_processes: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def _forget_workers() -> None:
+    """Keep a forked child of the supervisor, such as a gunicorn worker, from joining the workers.
+
+    After a plain os.fork(), `multiprocessing` still lists them as children and joins them at exit.
+    """
+    multiprocessing.process._children.difference_update(_processes)  # type: ignore[attr-defined]
+
+
+os.register_at_fork(after_in_child=_forget_workers)
 
 
 class Worker(Child):
@@ -41,6 +56,7 @@ class Worker(Child):
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
             arguments = (application, end, method, inherited, shared)
             self._process = context.Process(target=handler.main, args=arguments)
+            _processes.add(self._process)
             self._process.start()
         except BaseException:
             self.channel.close()

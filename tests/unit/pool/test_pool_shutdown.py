@@ -301,3 +301,26 @@ def test_a_pool_runs_in_a_greenlet(run_python: RunPython, tmp_path: Path) -> Non
             print(gevent.spawn(pool.run, until_empty=True).get().done, len(q))
         """
     assert run_python(script, tmp_path / "spool") == "5 0\n"
+
+
+def test_a_forked_child_of_the_supervisor_exits_cleanly(
+    run_python: RunPython, tmp_path: Path
+) -> None:
+    """gunicorn forks its web workers in this way from a master that has preloaded the pool."""
+    script = """
+        import os, signal, sys, threading, warnings, mpqueue
+
+        signal.alarm(30)  # End the process if it hangs.
+        warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+        q = mpqueue.Queue(sys.argv[1])
+        q.put(b"job")
+        threading.Thread(target=mpqueue.WorkerPool(q, len, processes=1).run, daemon=True).start()
+        q.join()
+        if os.fork() == 0:
+            os.dup2(1, 2)
+            sys.exit()
+        os.wait()
+        q.put(b"job")
+        q.join()
+        """
+    assert run_python(script, tmp_path / "spool") == ""
