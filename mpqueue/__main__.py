@@ -49,7 +49,7 @@ def _open_missing() -> None:
         try:
             os.fstat(number)
         except OSError:
-            os.open(os.devnull, flags)
+            os.set_inheritable(os.open(os.devnull, flags), True)  # Child processes need it too.
     if sys.stdin is None:
         sys.stdin = open(0, closefd=False)
     if sys.stdout is None:

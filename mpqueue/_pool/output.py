@@ -366,7 +366,7 @@ def _run_finalizers(needed: object) -> list[str]:
             continue
         try:
             if not isinstance(each, _FILE):
-                each.__del__()
+                _call_finalizer(each)
                 continue
             with contextlib.suppress(AttributeError, ValueError):  # The file is already closed.
                 if not _is_plain(each) and each.writable():
@@ -382,11 +382,26 @@ def _run_finalizers(needed: object) -> list[str]:
                 kind = type(each).__name__
                 failures.append(f"the finalizer of {kind} raised {type(error).__name__}")
     failures += _flush_each(_find_files(_is_plain))
-    # Keep Python from running these finalizers a second time. The list refers to itself, so it is
-    # never freed, and gc.freeze() hides it from the garbage collector.
-    found.append(found)
-    gc.freeze()
     return failures
+
+
+def _call_finalizer(each: Any) -> None:
+    """Run an object's finalizer, and raise its exception.
+
+    Unlike a call of `__del__()`, this keeps Python from running the finalizer again. The
+    interpreter can then free all objects at exit, which closes those of C extensions such as `dbm`.
+    """
+    import ctypes
+
+    errors: list[Any] = []
+    call = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_CallFinalizer", ctypes.pythonapi))
+    previous, sys.unraisablehook = sys.unraisablehook, lambda event: errors.append(event.exc_value)
+    try:
+        call(ctypes.py_object(each))
+    finally:
+        sys.unraisablehook = previous
+    if errors:
+        raise errors[0]
 
 
 def _package(each: Any) -> str:

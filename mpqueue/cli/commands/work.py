@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import math
-import multiprocessing
 import os
 import sys
 import time
@@ -84,7 +83,7 @@ def add_pool_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--start-method",
         choices=("fork", "spawn", "forkserver"),
-        help="how to start the workers (default: as in multiprocessing)",
+        help="how to start the workers (default: spawn)",
     )
 
 
@@ -107,12 +106,6 @@ def run_pool(
     args: argparse.Namespace,
 ) -> int:
     """Run a pool on an open queue, report on stderr, and return the exit code."""
-    # Unlike an application that embeds a pool, the command controls its process, so it can fork.
-    method: Any = (
-        args.start_method
-        or multiprocessing.get_start_method(allow_none=True)
-        or multiprocessing.get_all_start_methods()[0]
-    )
     with progress_bar.erased():
         pool = WorkerPool(
             queue,
@@ -125,7 +118,7 @@ def run_pool(
             wait=args.wait,
             initializer=initializer,
             max_tasks_per_worker=args.max_tasks_per_worker,
-            start_method=method,
+            start_method=args.start_method,
         )
         scheduler = pool._run(_Monitor(queue, args.until_empty), args.until_empty)
     if scheduler.has_role:

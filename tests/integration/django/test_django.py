@@ -311,15 +311,15 @@ def test_workers_use_their_own_working_connections(
         }}
     """)
     (supervisor,), (first,), (second,) = site.python("""
-        import multiprocessing
         from django.core.management import call_command
-        multiprocessing.set_start_method("fork")  # Only a forked worker inherits connections.
         run_sql.call("SELECT pg_backend_pid()")  # A system check can also open a connection.
         run_sql.enqueue("SELECT pg_backend_pid()")
         run_sql.enqueue("SELECT pg_terminate_backend(pg_backend_pid())")
         run_sql.enqueue("SELECT pg_backend_pid()")
         try:
-            call_command("mpqueue_work", jobs=1, until_empty=True, max_attempts=1, timeout=20)
+            # Only a forked worker inherits connections.
+            options = ["--start-method=fork", "--timeout=20s"]
+            call_command("mpqueue_work", *options, jobs=1, until_empty=True, max_attempts=1)
         except SystemExit as exit:
             assert exit.code == 9
     """)
@@ -354,3 +354,13 @@ def test_a_task_leaves_no_state_for_the_next_one(
         show([write.encode() in letter.body for letter in backend.get_queue().dead], saved)
     """)
     assert (dead, saved) == ([True] * 6, [0, 1, 2] * 3)
+
+
+def test_a_worker_does_not_inherit_objects_from_the_supervisor(site: Site) -> None:
+    """The supervisor imports the models, and the system checks import the views."""
+    site.write("probe/models.py", "import os\nimported_by = os.getpid()\n")
+    with (site.directory / "probe/tasks.py").open("a") as file:
+        file.write("@task\ndef check():\n    from probe.models import imported_by, os\n")
+        file.write("    show(imported_by == os.getpid())\n")
+    site.python("check.enqueue()")
+    assert site.work() == [[True]]

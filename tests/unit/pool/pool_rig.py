@@ -38,7 +38,7 @@ class Rig:
                 self.q.put(value, headers=headers)
 
     def run(self, handler: Any = "pool_jobs:handle", **options: Any) -> mpqueue.Summary:
-        # Start the workers as `mpqueue work` does, which is much faster than spawning them.
+        # Use the default of multiprocessing, which is much faster than spawning the workers.
         options.setdefault("start_method", multiprocessing.get_all_start_methods()[0])
         pool = mpqueue.WorkerPool(self.q, handler, **{"processes": 2, **options})
         return pool.run(until_empty=True)

@@ -337,3 +337,38 @@ def test_commits_survive_when_the_application_closes_its_own_connection(
         assert finished.result().done == 2
     with contextlib.closing(sqlite3.connect(path)) as connection:
         assert connection.execute("SELECT count(*) FROM jobs").fetchone() == (2,)
+
+
+def test_the_command_lets_native_libraries_write_their_buffers(tmp_path: Path) -> None:
+    """stdio writes its buffers in exit(), and dbm does so when its object is freed.
+
+    Not every Python has a native dbm module. SQLite deletes its log when its connection is freed.
+    """
+    (tmp_path / "jobs.py").write_text(
+        "import ctypes, sqlite3\n"
+        "db = sqlite3.connect('db')\n"
+        "db.executescript('PRAGMA journal_mode=WAL; CREATE TABLE jobs (n)')\n"
+        "libc = ctypes.CDLL(None)\n"
+        "libc.fopen.restype = ctypes.c_void_p\n"
+        "file = ctypes.c_void_p(libc.fopen(b'out', b'a'))\n"
+        "def handle(value): libc.fputs(value, file)\n"
+    )
+    with mpqueue.Queue(tmp_path / "spool") as q:
+        q.put_many([b"a", b"b"])
+    arguments = ["work", "spool", "jobs:handle", "-j", "1", "--until-empty"]
+    subprocess.run([sys.executable, "-m", "mpqueue", *arguments], cwd=tmp_path, check=True)
+    assert (tmp_path / "out").read_text() == "ab"
+    assert not (tmp_path / "db-wal").exists()
+
+
+def test_the_files_of_a_job_cannot_replace_closed_standard_streams(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(
+        "import os\n"
+        "def handle(value):\n"
+        "    assert {os.readlink(f'/proc/self/fd/{n}') for n in (0, 2)} == {os.devnull}\n"
+        "    os.write(2, b'warning')\n"
+    )
+    with mpqueue.Queue(tmp_path / "spool", max_attempts=1) as q:
+        q.put(b"job")
+    command = '"$0" -m mpqueue work spool jobs:handle -j 1 --until-empty <&- 2>&-'
+    subprocess.run(["sh", "-c", command, sys.executable], cwd=tmp_path, check=True)
