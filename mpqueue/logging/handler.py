@@ -1,8 +1,8 @@
 """A logging handler that puts records into a queue.
 
 As in the standard library, a log call propagates only exceptions such as KeyboardInterrupt. The
-handler's lock is held while a record is added to the queue, but not while the log call
-waits for the disk, so that the records of several threads can share one flush.
+handler's lock is not held during a put. The records of several threads can therefore share one
+flush, and a thread that waits for space does not extend the timeouts of the others.
 """
 
 from __future__ import annotations
@@ -22,14 +22,6 @@ from mpqueue.codecs.registry import decode_body
 from mpqueue.logging import record as records
 from mpqueue.logging import watch
 
-_DEFERRED_MAX = 100
-_IDLE = (0, 0)
-
-
-class _PerThread(threading.local):
-    # The flushes that the running handle() must wait for, each as a queue and a flush number.
-    flushes: list[tuple[Any, int]] | None = None
-
 
 class QueueHandler(logging.handlers.QueueHandler):
     """Put each log record into a queue as JSON.
@@ -39,8 +31,8 @@ class QueueHandler(logging.handlers.QueueHandler):
     logger that reports the count. The first drop of a series, and every other failure, goes to
     `handleError`.
 
-    The handler works in forked children. A record that is logged during a put, for example by a
-    signal handler, is put afterwards. If 100 such records are already waiting, it is dropped.
+    The handler works in threads, signal handlers and forked children. Unlike the standard handlers,
+    it lets several threads run `emit()` at once, so a subclass must protect its own state.
     Durability follows the queue's policy. Under "sync" and "group" each log call waits for the
     disk, so "interval" suits most logs better.
 
@@ -62,6 +54,7 @@ class QueueHandler(logging.handlers.QueueHandler):
             logging.getLogger().addHandler(handler)
     """
 
+    lock: Any
     queue: Any
     """The `mpqueue.Queue` that receives the records."""
     dropped: int
@@ -90,16 +83,51 @@ class QueueHandler(logging.handlers.QueueHandler):
         super().__init__(opened)
         self.listener: logging.handlers.QueueListener | None = None
         self._timeout = float("inf") if timeout is None else timeout
-        self._this_thread = _PerThread()
-        self._reset(getpid())
+        self._pid = getpid()
+        self.dropped = self._unreported_drops = 0
+        self._dropping = False  # True from a drop until the warning about it has been put.
 
-    def _reset(self, pid: int) -> None:
-        """Reset the per-process state, which a forked child must not inherit."""
-        self._pid = pid
-        self._busy = _IDLE
-        self._deferred: list[logging.LogRecord] = []
-        self.dropped = 0
-        self._unreported_drops = 0
+    def handle(self, record: logging.LogRecord) -> Any:
+        """Filter and emit a record, without holding the handler's lock.
+
+        Args:
+            record: The record to put.
+
+        Returns:
+            A true value if the record passed the filters.
+        """
+        if passed := self.filter(record):
+            self.emit(passed if isinstance(passed, logging.LogRecord) else record)
+        return passed
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Put a record, and wait until it is as durable as the queue's policy requires.
+
+        A failure is passed to `handleError` instead of being raised.
+
+        Args:
+            record: The record to put.
+        """
+        causes = None
+        try:
+            if self._pid != getpid():
+                self._after_fork()
+            if watch.listeners and (causes := watch.causes(self.queue.uuid)):
+                # A handler of this queue's listener is logging into the same queue. Writing the new
+                # record could log another one, and so on forever. To end that loop, mark the new
+                # record as feedback, and drop it if it was itself caused only by feedback.
+                if all(map(records.is_feedback, causes)):
+                    self._count_drop(report=False)
+                    return
+                record = records.as_feedback(record)
+            self.enqueue(self.prepare(record))
+        except mpqueue.Full:
+            if causes:  # An error would make the listener retry, but a retry frees no space.
+                self._count_drop(report=False)
+            elif watch.is_retried(record) or self._count_drop(report=True):
+                self.handleError(record)
+        except Exception:
+            self.handleError(record)
 
     def prepare(self, record: logging.LogRecord) -> bytes:
         """Encode a record with `mpqueue.logging.encode()`.
@@ -110,7 +138,10 @@ class QueueHandler(logging.handlers.QueueHandler):
         Returns:
             The record as JSON.
         """
-        return records.encode(record, self.formatter)
+        if self.formatter is None:
+            return records.encode(record)
+        with self.lock:  # A formatter need not be thread-safe.
+            return records.encode(record, self.formatter)
 
     def enqueue(self, record: Any) -> None:
         """Put an encoded record.
@@ -121,143 +152,70 @@ class QueueHandler(logging.handlers.QueueHandler):
         Raises:
             Full: No space became available within the timeout.
         """
-        if self._path is not None and self.queue.closed:
-            # Copying the handle reopens the queue with its current options.
-            self.queue = copy.copy(self.queue)
-        if self._unreported_drops and not self._must_not_wait():
-            dropped = count(self._unreported_drops, "log record", "were")
-            text = f"{dropped} dropped: {self.queue.path} was full"
-            self._put(self.prepare(records.notice(logging.WARNING, text)))
-            self._unreported_drops = 0
-        self._put(record)
+        timeout = self._timeout
+        if timeout and self._is_listener_thread():
+            timeout = 0.0  # Only this thread can free space.
+        elif self._unreported_drops:
+            self._report_drops(timeout)
+        self._put(record, timeout)
 
-    def _must_not_wait(self) -> bool:
-        """Return whether this thread must ignore the handler's timeout and never wait for space.
-
-        This is true in the thread of the queue's own listener, because only that thread can free
-        space. It must not take the handler's lock either, because a put that waits for space holds
-        that lock. The result is False if the timeout is 0, because no put waits then.
-        """
-        found = self._timeout and watch.listeners.get(threading.get_ident())
-        return bool(found and found[0] == self.queue.uuid)
-
-    def _put(self, body: bytes) -> None:
-        queue, flushes = self.queue, self._this_thread.flushes
-        if self._must_not_wait():
-            accepted = queue.put(body, False, on_full="drop") is not None
-        elif flushes is None or type(queue).put is not mpqueue.Queue.put:
-            accepted = queue.put(body, True, self._timeout, on_full="drop") is not None
-        else:
-            accepted = self._publish(body, flushes)
-        if not accepted:
-            raise mpqueue.Full(
-                f"{self.queue.path}: the queue is full, so the log record was dropped; start or "
-                "speed up the listener, or raise the queue's limits"
-            )
-
-    def _publish(self, body: bytes, flushes: list[tuple[Any, int]]) -> bool:
-        """Put a record without waiting for the disk. Return False if a full queue dropped it.
-
-        If the put needs a flush, append it to `flushes`, so that handle() can wait for it later.
-        """
-        queue = self.queue
-        encoded = body if queue._encode is None else queue._encode(body)
-        try:
-            _, ticket = queue._claim(encoded, None, self._timeout)
-        except mpqueue.Full:
-            queue._count_dropped()
-            return False
-        if ticket is not None:
-            flushes.append((queue, ticket))
-        return True
-
-    def handle(self, record: logging.LogRecord) -> Any:
-        """Filter and emit a record, and wait until it is as durable as the queue's policy requires.
-
-        Args:
-            record: The record to put.
-
-        Returns:
-            A true value if the record passed the filters.
-        """
-        if self._must_not_wait():
-            if passed := self.filter(record):
-                self._send(passed if isinstance(passed, logging.LogRecord) else record)
-            return passed
-        flushes: list[tuple[Any, int]] = []
-        outer = self._this_thread.flushes
-        try:
-            self._this_thread.flushes = flushes
-            result = super().handle(record)
-        finally:
-            self._this_thread.flushes = outer
-        for queue, ticket in flushes:
+    def _put(self, body: bytes, timeout: float) -> None:
+        while True:
+            queue = self.queue
             try:
-                queue._await_flush(ticket)
-            except Exception:
-                self.handleError(record)
-        return result
+                if queue.put(body, True, timeout, on_full="drop") is not None:
+                    return
+                raise mpqueue.Full(
+                    f"{queue.path}: the queue is full, so the log record was dropped; start or "
+                    "speed up the listener, or raise the queue's limits"
+                )
+            except mpqueue.Closed as error:
+                if self._path is None or error.accepted:
+                    raise
+            with self.lock:
+                if self.queue is queue:  # Copying a handle reopens the queue.
+                    self.queue = copy.copy(queue)
 
-    def emit(self, record: logging.LogRecord) -> None:
-        """Put a record into the queue. `handle()` calls this method with the handler's lock held.
+    def _is_listener_thread(self) -> bool:
+        found = watch.listeners.get(threading.get_ident())
+        return found is not None and found[0] == self.queue.uuid
 
-        A failure is passed to `handleError` instead of being raised.
+    def _count_drop(self, *, report: bool) -> bool:
+        """Count a dropped record. Return True if it is the first of a series to report."""
+        with self.lock:
+            self.dropped += 1
+            if not report:
+                return False
+            self._unreported_drops += 1
+            first, self._dropping = not self._dropping, True
+            return first
 
-        Args:
-            record: The record to put.
-        """
-        pid = getpid()
-        if pid != self._pid:
-            self._reset(pid)
-            # A forked child reattaches to the queue on first use. Trigger that here, so that the
-            # put's timeout does not apply to it. If it fails, the put reports the error.
+    def _report_drops(self, timeout: float) -> None:
+        """Put a warning with the number of dropped records, unless another thread is doing so."""
+        with self.lock:
+            drops, self._unreported_drops = self._unreported_drops, 0
+        if not drops:
+            return
+        try:
+            text = f"{count(drops, 'log record', 'were')} dropped: {self.queue.path} was full"
+            self._put(self.prepare(records.notice(logging.WARNING, text)), timeout)
+        except BaseException:
+            with self.lock:
+                self._unreported_drops += drops
+            raise
+        self._dropping = False
+
+    def _after_fork(self) -> None:
+        """Reset the counters, which a forked child must not inherit, and reattach to the queue."""
+        with self.lock:
+            if self._pid == getpid():
+                return
+            self.dropped = self._unreported_drops = 0
+            self._dropping = False
+            # Reattach here, so that the put's timeout does not apply. The put reports a failure.
             with contextlib.suppress(mpqueue.MpqueueError, OSError):
                 self.queue.stats()
-        me = (pid, threading.get_ident())
-        if self._busy == me:  # This thread is already inside a put.
-            if len(self._deferred) < _DEFERRED_MAX:
-                self._deferred.append(record)
-            else:
-                self.dropped += 1
-                self._unreported_drops += 1
-            return
-        self._busy = me
-        try:
-            self._send(record)
-        finally:
-            try:
-                for _ in range(_DEFERRED_MAX):
-                    if not self._deferred:
-                        break
-                    self._send(self._deferred.pop(0))
-            finally:
-                self._busy = _IDLE
-
-    def _send(self, record: logging.LogRecord) -> None:
-        causes = None
-        try:
-            if watch.listeners and (causes := watch.causes(self.queue.uuid)):
-                # A handler of this queue's listener is logging into the same queue. Writing the new
-                # record could log another one, and so on forever. To end that loop, mark the new
-                # record as feedback, and drop it if it was itself caused only by feedback.
-                if all(map(records.is_feedback, causes)):
-                    self.dropped += 1
-                    return
-                record = records.as_feedback(record)
-            self.enqueue(self.prepare(record))
-        except mpqueue.Full:
-            if causes:  # An error would make the listener retry, but a retry frees no space.
-                self.dropped += 1
-                return
-            if watch.is_retried(record):
-                self.handleError(record)
-                return
-            self.dropped += 1
-            self._unreported_drops += 1
-            if self._unreported_drops == 1:
-                self.handleError(record)
-        except Exception:
-            self.handleError(record)
+            self._pid = getpid()
 
     def flush(self) -> None:
         """Make all accepted records durable, regardless of the durability policy.
@@ -271,12 +229,10 @@ class QueueHandler(logging.handlers.QueueHandler):
 
     def close(self) -> None:
         """Close the queue if the handler opened it; a later record opens it again."""
-        self.acquire()
         try:
             if self._path is not None:
                 self.queue.close()
         finally:
-            self.release()
             super().close()
 
 

@@ -458,7 +458,6 @@ PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t 
  * its flush. */
 PyObject *queue_claim(PyObject *object, PyObject *args);
 PyObject *queue_await_flush(PyObject *object, PyObject *number);
-PyObject *queue_count_dropped(PyObject *object, PyObject *ignored);
 
 PyObject *module_body_of(PyObject *module, PyObject *object);
 /* Returns a tuple with an encoded snapshot of each item of a put_many. */

@@ -290,14 +290,6 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     return result;
 }
 
-PyObject *queue_count_dropped(PyObject *object, PyObject *Py_UNUSED(ignored))
-{
-    const struct handle *handle = ((struct queue_object *)object)->handle;
-    if (handle && !handle->closing)
-        mpq_count_dropped(handle->queue, 1);
-    Py_RETURN_NONE;
-}
-
 PyObject *queue_await_flush(PyObject *object, PyObject *number)
 {
     struct queue_object *self = (struct queue_object *)object;

@@ -439,8 +439,6 @@ static PyMethodDef queue_methods[] = {
      "None if it would have to wait, the queue is full, or the body exceeds 64 KiB.\n\n"
      "For an import, pass the item's metadata instead of a delay. If an imported item is a\n"
      "duplicate, the seq is 0."},
-    {"_count_dropped", queue_count_dropped, METH_NOARGS,
-     "Count an item that was dropped because _claim() found the queue full."},
     {"_check_key", queue_check_key, METH_O, "Validate a deduplication key as put() would."},
     {"_await_flush", queue_await_flush, METH_O,
      "Wait for the flush identified by a ticket from _claim()."},

@@ -178,8 +178,6 @@ def test_a_listener_does_not_wait_for_its_own_full_queue(
                 logger.warning("POST")
 
     logger.warning("one")
-    assert producer.lock is not None
-    # A thread that waits for space holds the handler's lock.
-    with producer.lock, QueueListener(q, Client()):
+    with QueueListener(q, Client()):
         q.join()
     assert producer.dropped == 1

@@ -9,7 +9,9 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -144,46 +146,47 @@ def test_flush_reaches_the_disk(logger: Logger, open_queue: OpenQueue) -> None:
     assert q.stats().unsynced_items == 0
 
 
-@pytest.mark.parametrize("codec", [None, "bytes+zstd"])
-def test_a_log_call_waits_for_the_disk_without_blocking_other_threads(
-    logger: Logger, spool: Path, codec: str | None
-) -> None:
+def test_threads_put_concurrently(logger: Logger, spool: Path) -> None:
+    """A thread that waits for the disk or for space must not make the other threads wait."""
     meeting = threading.Barrier(2, timeout=30)
 
     class Slow(mpqueue.Queue):
-        def _await_flush(self, ticket: int, /) -> None:
+        def put(self, *args: Any, **kwargs: Any) -> Any:
             meeting.wait()
-            super()._await_flush(ticket)
+            return super().put(*args, **kwargs)
 
-    with Slow(spool, codec=codec) as q:
-        log, _ = logger(q)
-        thread = threading.Thread(target=log.info, args=("record",))
-        thread.start()
-        while not (meeting.n_waiting or meeting.broken) and thread.is_alive():
-            pass
-        assert meeting.n_waiting == 1
-        log.info("record")
-        assert q.stats().unsynced_items == 0 and not meeting.broken
-        thread.join()
-        assert [decode(q.get()).msg for _ in range(2)] == ["record"] * 2
-        q.task_done(), q.task_done()
+    with Slow(spool) as q, ThreadPoolExecutor(2) as threads:
+        list(threads.map(logger(q)[0].info, ["record"] * 2))
+        assert _messages(q) == ["record"] * 2
 
 
-def test_a_failed_flush_is_reported(
-    logger: Logger, spool: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    class Failing(mpqueue.Queue):
-        def _await_flush(self, ticket: int, /) -> None:
-            raise OSError("the flush failed")
+def test_concurrent_drops_are_counted_exactly(logger: Logger, open_queue: OpenQueue) -> None:
+    q = open_queue(capacity=5)
+    log, handler = logger(q)
+    handler.handleError = lambda record: None
+    messages = []
+    with ThreadPoolExecutor(4) as threads:
+        calls = [threads.submit(log.info, "record") for _ in range(400)]
+        while not all(call.done() for call in calls):
+            messages += _messages(q)
+    messages += _messages(q)
+    log.info("record")
+    messages += _messages(q)
+    reported = sum(int(text.split()[0]) for text in messages if text != "record")
+    assert reported == handler.dropped == 401 - messages.count("record")
 
-    with Failing(spool) as q:
-        logger(q)[0].info("record")
-    assert "the flush failed" in capsys.readouterr().err
+
+def test_closing_the_handler_loses_no_concurrent_record(logger: Logger, spool: Path) -> None:
+    log, handler = logger()
+    with ThreadPoolExecutor(4) as threads:
+        calls = [threads.submit(log.info, str(number)) for number in range(200)]
+        while not all(call.done() for call in calls):
+            handler.close()
+    with mpqueue.Queue(spool) as q:
+        assert sorted(map(int, _messages(q))) == list(range(200))
 
 
-def test_record_logged_during_a_put_is_enqueued_after_it(
-    logger: Logger, open_queue: OpenQueue
-) -> None:
+def test_record_logged_during_a_put_is_enqueued(logger: Logger, open_queue: OpenQueue) -> None:
     """The handler must be reentrant, because the queue itself can log warnings during a put."""
     q = open_queue()
     log, _ = logger(q)
@@ -195,7 +198,7 @@ def test_record_logged_during_a_put_is_enqueued_after_it(
 
     log.info("%s", LogsWhenFormatted())
     log.info("next")
-    assert _messages(q) == ["outer", "from inside", "next"]
+    assert _messages(q) == ["from inside", "outer", "next"]
 
 
 def test_recursive_logging_during_a_put_terminates(logger: Logger, open_queue: OpenQueue) -> None:
