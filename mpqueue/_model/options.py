@@ -37,7 +37,7 @@ class Options:
         max_segments: The maximum number of segment files, 4 to 8,192. Default 64, or derived from
             `max_bytes`.
         keep_segments: The number of freed segment files to keep for reuse, 0 to 64. They are
-            deleted if a put or a dead letter needs their disk space. Default 2.
+            deleted if a put or a dead letter needs their disk space. Default 4.
         capacity: The maximum number of unacked items. Default None (no limit).
         max_bytes: The maximum total size of the frames of unacked items, at least 64 bytes. It
             determines `segment_size` and `max_segments` unless they are given, in which case they

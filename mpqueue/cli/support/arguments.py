@@ -141,7 +141,7 @@ OPTIONS: Mapping[str, Option] = {
         "64",
     ),
     "keep_segments": Option(
-        int_range(0, COUNT_MAX), "number of freed segments to keep for reuse, 0 to 64", "N", "2"
+        int_range(0, COUNT_MAX), "number of freed segments to keep for reuse, 0 to 64", "N", "4"
     ),
     "capacity": Option(
         _or_none(positive_int), "maximum number of queued items, 1 or more", "N", "none"

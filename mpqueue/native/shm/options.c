@@ -19,7 +19,7 @@ void mpq_options_default(struct mpq_options *options)
     memset(options, 0, sizeof *options);
     options->segment_size = 16 * MIB;
     options->max_segments = 64;
-    options->keep_segments = 2;
+    options->keep_segments = 4;
     options->max_item = 64 * MIB;
     options->durability = MPQ_DURABILITY_GROUP;
     options->interval_items = 1000;
