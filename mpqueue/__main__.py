@@ -36,7 +36,7 @@ def main() -> int:
         sys.stdout.reconfigure(errors="backslashreplace")  # Paths and bodies can contain any byte.
     from mpqueue import cli
 
-    return cli.main()
+    return cli.main(exiting=True)
 
 
 def _open_missing() -> None:

@@ -318,8 +318,9 @@ class _Snapshot:
 
         With this file, `mpqueue forward` resumes at the same point on the copy as on the original.
         """
+        lineage = {self._meta.uuid, *dict(self._meta.previous_uuids)}
         try:
-            return forward_file.current_contents(self._directory)
+            return forward_file.current_contents(self._directory, lineage)
         except FileNotFoundError:
             return forward_state.initial_contents(self._directory, self._meta.files_uuid)
 

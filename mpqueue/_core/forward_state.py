@@ -17,7 +17,8 @@ Invariants:
     I4. `StateFile.incomplete` is true whenever the ledger may lack such records.
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
-        as in I4.
+        as in I4. A `progress` file that a restore has left behind applies only if this queue
+        descends from its writer.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -45,10 +46,12 @@ from mpqueue._model.forward_file import (
     newest,
     parse_journal,
     read,
+    read_progress,
 )
 from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
 from mpqueue.exceptions import MpqueueError
+from mpqueue.reader.files import read_meta
 
 SYNC_S = 1.0
 MAX_SPANS = 1 << 16
@@ -93,9 +96,11 @@ class StateFile:
         self._directory = Path(queue.path)
         self._paths = os.path.join(queue.path, name), os.path.join(queue.path, "meta")
         self._file = descriptors.open_like(*self._paths)
+        self._writer = queue.uuid.encode()
         self._progress: descriptors.Descriptor | None = None
         if name == NAME and found is not None:
-            state = newest(found, read(queue.path, queue._files_uuid, PROGRESS_NAME))
+            lineage = {queue.uuid, *dict(read_meta(self._directory)[0].previous_uuids)}
+            state = newest(found, read_progress(self._directory), lineage)
         elif name == NAME:
             # The new file starts its totals at 0, so the larger totals in `progress` would wrongly
             # look newer. Delete that file.
@@ -204,7 +209,7 @@ class StateFile:
         try:
             if self._progress is None or self._progress.lost:
                 self._progress = descriptors.open_like(path, self._paths[1])
-            os.pwrite(self._progress.fileno(), header, 0)
+            os.pwrite(self._progress.fileno(), header + self._writer, 0)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise OSError(error.errno, error.strerror, path) from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+from collections.abc import Container
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +21,7 @@ LOGD_NAME = "logd"
 NAMES = (NAME, LOGD_NAME)
 """The state files, which have the same format. Each is named after the subcommand that owns it."""
 PROGRESS_NAME = "progress"
-"""The file that holds a copy of the header of `forward`."""
+"""The file that holds a copy of the header of `forward`, followed by the UUID of its writer."""
 UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
@@ -142,13 +143,31 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     return state if state is not None and state.queue == queue else None
 
 
-def newest(state: State, progress: State | None) -> State:
+def read_progress(directory: Path) -> bytes:
+    """Return the contents of the file `progress`, or b"" if it cannot be read."""
+    try:
+        return read_file(directory / PROGRESS_NAME)
+    except (OSError, FormatError):
+        return b""
+
+
+def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     """Return the newer of the header of `forward` and its copy from the file `progress`.
 
     The totals `sent` and `lost` never decrease, so the copy is newer if its totals are higher. In
     that case, the `running` field of the result shows that the journal is incomplete.
+
+    `lineage` has the UUIDs of this queue and of the queues that it was restored from. Any other
+    writer is a queue that a restore has replaced. Its offsets describe other items, so only its
+    unreported losses are kept.
     """
-    if progress is None or (progress.sent, progress.lost) <= (state.sent, state.lost):
+    progress, writer = unpack_header(copy), copy[sector_record.SIZE :].decode(errors="replace")
+    if progress is None or progress.queue != state.queue:
+        return state
+    if writer and writer not in lineage:  # Earlier versions did not record the writer.
+        added = max(0, progress.unreported - state.unreported)
+        return state._replace(lost=state.lost + added, unreported=state.unreported + added)
+    if (progress.sent, progress.lost) <= (state.sent, state.lost):
         return state
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
@@ -157,19 +176,16 @@ def newest(state: State, progress: State | None) -> State:
     return progress._replace(size=state.size, running=_OUTDATED if trusted else UNSAVED)
 
 
-def current_contents(directory: Path) -> bytes:
+def current_contents(directory: Path, lineage: Container[str]) -> bytes:
     """Return the contents of `forward`, with the header that `newest()` selects."""
     # Read `progress` first. If it were read second, a running forwarder could update both files in
     # between, and `forward` would wrongly appear to be out of date.
-    try:
-        progress = sector_record.unpack(read_file(directory / PROGRESS_NAME), _decode)
-    except (FileNotFoundError, FormatError):
-        progress = None
+    progress = read_progress(directory)
     data = read_file(directory / NAME)
     state = unpack_header(data)
-    if state is None or progress is None or progress.queue != state.queue:
+    if state is None:
         return data
-    header = newest(state, progress)
+    header = newest(state, progress, lineage)
     return data if header is state else header.pack() + data[sector_record.SIZE :]
 
 

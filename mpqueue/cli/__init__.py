@@ -14,28 +14,31 @@ from mpqueue.cli.support.watchdog import discard, watchdog
 __all__ = ["SUBCOMMANDS", "build_parser", "main"]
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, exiting: bool = False) -> int:
     """Run a command line and return its exit code.
 
     Args:
         argv: The arguments after the program name. The default is `sys.argv[1:]`.
+        exiting: Whether the process exits after the call. SIGINT and SIGTERM may then be left
+            ignored, so that they cannot replace the exit code.
 
     Raises:
         SystemExit: The arguments cannot be parsed, or an option such as --help was handled.
     """
-    return run_command(lambda: _dispatch(list(sys.argv[1:] if argv is None else argv)))
+    return run_command(lambda: _dispatch(list(sys.argv[1:] if argv is None else argv)), exiting)
 
 
-def run_command(command: Callable[[], int]) -> int:
+def run_command(command: Callable[[], int], exiting: bool = False) -> int:
     """Call `command`, and convert its errors and termination signals to an exit code.
 
     An exception that `exit_codes.for_error` does not recognize propagates.
     """
-    signals = Interrupts()
+    signals = Interrupts(exiting=exiting)
     try:
         with signals:
             code = _report_errors(command)
-        return 128 + signals.number if signals.number and watchdog.stdout_stalled else code
+        stalled = signals.number and watchdog.stdout_stalled and not signals.status_is_final
+        return 128 + signals.number if stalled else code
     except (KeyboardInterrupt, exit_codes.Terminated) as interrupt:
         discard(sys.stdout.fileno())  # The flush at exit must not fail or block.
         return 128 + (signal.SIGINT if isinstance(interrupt, KeyboardInterrupt) else signal.SIGTERM)

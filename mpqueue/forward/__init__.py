@@ -17,6 +17,7 @@ from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
     Sink,
+    SinkChanged,
     SinkError,
     SinkLost,
     SinkRefused,
@@ -30,6 +31,7 @@ __all__ = [
     "Record",
     "RecordRefused",
     "Sink",
+    "SinkChanged",
     "SinkError",
     "SinkLost",
     "SinkRefused",

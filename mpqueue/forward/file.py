@@ -18,7 +18,7 @@ from mpqueue._util import linux
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import SinkChanged, SinkOptions, SinkRefused, SinkUnavailable
 
 _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 
@@ -138,7 +138,8 @@ class LinesFile:
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )
         except OSError as error:
-            raise SinkUnavailable(str(error)) from error
+            kind = SinkChanged if error.errno == errno.ESTALE and self._file else SinkUnavailable
+            raise kind(str(error)) from error
         return len(batch)
 
     def close(self) -> None:

@@ -35,7 +35,7 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records
-from mpqueue.forward.sink import RecordRefused, Sink, SinkLost, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, Sink, SinkChanged, SinkLost, SinkUnavailable
 
 _IDLE_CHECK_S = 5.0
 """Seconds between checks that an idle sink still has its last record. Lost records can be resent
@@ -62,10 +62,10 @@ class Forwarder:
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
             tell whether the sink has lost them. This happens if the sink has a new address or name
-            and no items from this queue, if the queue has no record of what was sent, or if the
-            sink's storage has changed and items are gone. "resend" treats the items as lost by the
-            sink, "skip" sends only queued items, and None raises `SinkRefused`. The choice expires
-            when `run()` has connected once.
+            and no items from this queue, if the queue has no record of what was sent or has just
+            been restored from a backup, or if the sink's storage has changed and items are gone.
+            "resend" treats the items as lost by the sink, "skip" sends only queued items, and None
+            raises `SinkRefused`. The choice expires when `run()` has connected once.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -103,6 +103,8 @@ class Forwarder:
     # always treated as one of them. After any other exception, the count stays in the state file,
     # so that the next run reports it.
     _reported_after: tuple[type[BaseException], ...] = ()
+    # Called just before run() collects its results and clears the counts that it reports.
+    _before_reporting: Callable[[], object] = staticmethod(lambda: None)
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _reported_events = 0  # Likewise for `loss_events`.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
@@ -192,7 +194,7 @@ class Forwarder:
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
             dead_before = self._queue.stats().dead_items - self.dead
-            lost_before, reported = self._reported_lost, False
+            reported = False
             try:
                 if file.state.unreported:
                     self.lost_is_exact = False
@@ -206,31 +208,18 @@ class Forwarder:
                         f"{self._queue.path}: corrupt items were skipped {count(events, 'time')} "
                         "before this run, and were not forwarded"
                     )
-                reconciler = self._reconciler(file)
-                while True:
-                    try:
-                        with reconciler.remembering_discards():
-                            self._connect(reconciler, file, lost_before)
-                            sequencer.resume_after(offset_of(ledger.sink))
-                            try:
-                                self._pump(feed, reconciler, once, heartbeat, interval)
-                            except Sealed:
-                                # No later run is likely, so check the sink once more. Only a new
-                                # connection is sure to reach the broker's current leader.
-                                self._connect(reconciler, file, lost_before)
-                        reported = True
-                        return
-                    except SinkUnavailable as error:
-                        feed.release()
-                        self._sink.close()
-                        self._pause(error)
-                        heartbeat()
+                try:
+                    with closing(self._sink):
+                        self._forward(feed, file, once, heartbeat, interval)
+                finally:
+                    self._before_reporting()
+                reported = True
             except BaseException as error:
                 reported = isinstance(error, (SinkLost, *self._reported_after))
                 raise
             finally:
-                self._sink.close()
-                self.lost, self.missing = lost_before + file.state.unreported, file.state.missing
+                self.lost = self._reported_lost + file.state.unreported
+                self.missing = file.state.missing
                 with suppress(MpqueueError):
                     self.loss_events = self._reported_events + file.unreported_events()
                 if reported:
@@ -296,6 +285,33 @@ class Forwarder:
                 f"--acked {self._acked} applies"
             )
         return self._acked
+
+    def _forward(
+        self,
+        feed: Feed,
+        file: StateFile,
+        once: bool,
+        heartbeat: Callable[[], object],
+        interval: float,
+    ) -> None:
+        reconciler = self._reconciler(file)
+        while True:
+            try:
+                with reconciler.remembering_discards():
+                    self._connect(reconciler, file)
+                    feed.sequencer.resume_after(offset_of(file.ledger.sink))
+                    try:
+                        self._pump(feed, reconciler, once, heartbeat, interval)
+                    except Sealed:
+                        # No later run is likely, so check the sink once more. Only a new connection
+                        # is sure to reach the broker's current leader.
+                        self._connect(reconciler, file)
+                return
+            except SinkUnavailable as error:
+                feed.release()
+                self._sink.close()
+                self._pause(error)
+                heartbeat()
 
     def _pump(
         self,
@@ -393,8 +409,10 @@ class Forwarder:
             self._refusal = str(error)
             self._warn(f"{self._sink.name}: record {records[0].offset[1]}: {error}")
             return 0
-        except SinkUnavailable:
+        except SinkUnavailable as error:
             self._writes_failing = True
+            if isinstance(error, SinkChanged):
+                reconciler.save_missing()
             raise
         reconciler.confirm(records[accepted - 1].offset)
         self._note_success()
@@ -402,7 +420,7 @@ class Forwarder:
 
     # ---- Connecting
 
-    def _connect(self, reconciler: Reconciler, file: StateFile, lost_before: int) -> None:
+    def _connect(self, reconciler: Reconciler, file: StateFile) -> None:
         """Connect, and resend the confirmed records that the sink has lost.
 
         Records that cannot be resent are counted in `lost`, or raise SinkLost if `strict` is set.
@@ -420,7 +438,7 @@ class Forwarder:
                     batch = batch[max(1, accepted) :]  # A rejected record is counted as lost.
             reconciler.write_off()
         finally:
-            self.lost = lost_before + file.state.unreported
+            self.lost = self._reported_lost + file.state.unreported
             if file.state.unreported > unreported:
                 reconciler.report_loss(file.state.unreported - unreported)
             self.lost_is_exact &= reconciler.exact

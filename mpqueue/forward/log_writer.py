@@ -40,7 +40,7 @@ from mpqueue.forward.feed import Feed
 from mpqueue.forward.forwarder import Forwarder
 from mpqueue.forward.reconcile import Reconciler, address_of
 from mpqueue.forward.record import Record, Records, Source
-from mpqueue.forward.sink import RecordRefused, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
@@ -87,7 +87,7 @@ class LogFile:
             self._file.write(entries)
         except OSError as error:
             if error.errno == errno.ESTALE and self._file.position != before:
-                raise SinkUnavailable(error.strerror) from error
+                raise SinkChanged(error.strerror) from error
             raise
         return len(entries)
 

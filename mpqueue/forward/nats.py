@@ -65,6 +65,7 @@ from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
+    SinkChanged,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
@@ -263,7 +264,7 @@ class NatsSubject:
         checked_before, self._leader = bool(self._leader), leader
         await self._running.refresh(found.cluster if self._clustered else None)
         if self._limits.update(settings, self._running.version) and checked_before:
-            raise SinkUnavailable(f"a limit of the stream {self._stream} was lowered")
+            raise SinkChanged(f"a limit of the stream {self._stream} was lowered")
         if self._clustered and config.num_replicas == 1 and not self._warned:
             self._warned = True
             self._options.on_warning(
@@ -312,7 +313,7 @@ class NatsSubject:
         created = self._created
         await self._check_settings()
         if created != self._created:
-            raise SinkUnavailable(f"the stream {self._stream} was recreated during a batch")
+            raise SinkChanged(f"the stream {self._stream} was recreated during a batch")
 
     async def _create_stream(self, replicas: int) -> None:
         config = api.StreamConfig(
@@ -672,7 +673,7 @@ class NatsSubject:
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
-            raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
+            raise SinkChanged("the sink no longer ends with the last record it confirmed")
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.

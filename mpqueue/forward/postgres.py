@@ -23,7 +23,8 @@ it saves the identity of the table and its files in its receipt. TRUNCATE replac
 does making the table unlogged, which lets a crash empty it. If the files have changed and this
 queue's last row is missing, the operator decides whether to resend. No decision is needed if
 readers had already deleted all of the queue's rows at the last check, which the receipt also
-records. A partition that was replaced counts as a change of the files. See `postgres_partitions`.
+records. A partition that was replaced counts as a change of the files, and dropping a partition
+does not count as draining the table. See `postgres_partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -55,9 +56,15 @@ from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
-from mpqueue.forward.postgres_partitions import compare_partitions
+from mpqueue.forward.postgres_partitions import compare_partitions, has_dropped_rows
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    RecordRefused,
+    SinkChanged,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+)
 from mpqueue.forward.url import check
 from mpqueue.forward.watchdog import Watchdog
 
@@ -327,6 +334,7 @@ class PostgresTables:
         summary, rest = divmod(max(previous, ~previous), 1 << _PARTITIONS_SHIFT)
         drained_at, known_table = divmod(rest, 1 << _IDENTITY_BITS)
         same, was_drained = known_table == table, drained_at == last[1]
+        was_drained &= not has_dropped_rows(summary)
         summary, replaced = compare_partitions(summary if same else 0, listing, was_drained)
         drained = 0 if has_rows else max(0, last[1])
         self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
@@ -437,6 +445,8 @@ class PostgresTables:
         except psycopg.Error as error:
             if error.sqlstate == _FOUND_UNSAFE or _MOVED in str(error):
                 self._check_tables()
+            if _MOVED in str(error):
+                raise SinkChanged(_MOVED) from error
             if error.sqlstate == _FOUND_DISCARDED:
                 raise SinkRefused(
                     "a trigger discards rows of mpq_message; make the trigger RAISE, or pass "

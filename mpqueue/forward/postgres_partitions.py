@@ -10,7 +10,8 @@ The receipt has no room for a list of partitions, so it holds the highest OID an
 OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
 decrease by its three values, and the checksum confirms that nothing else has changed. The summary
 keeps the dropped bounds until the next drop, because a check can take place between the two steps
-of a restore.
+of a restore. Those bounds also show that the table may be empty only because of the drop, and not
+because readers have deleted its rows.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ _SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the 
 _MODULUS = 1 << 16
 
 
+def has_dropped_rows(summary: int) -> bool:
+    """Return whether a partition that may have had rows was dropped since the last replacement."""
+    return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
+
+
 def compare_partitions(summary: int, listing: bytes, drained: bool) -> tuple[int, bool]:
     """Return a new 96-bit summary, and whether a replaced partition may have lost unread rows.
 
     `listing` has a line for each partition, with the OIDs of the table and its file, and the
-    bounds. `drained` is true if the queue had no rows when `summary` was made. The summary of a
-    table without partitions is 0.
+    bounds. `drained` is true if readers had deleted all of the queue's rows when `summary` was
+    made. The summary of a table that never had partitions is 0.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     lines = [line.split() for line in listing.splitlines()]
@@ -36,13 +42,16 @@ def compare_partitions(summary: int, listing: bytes, drained: bool) -> tuple[int
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
     added = {bounds for oid, bounds in hashes.items() if oid > highest}
     gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
-    # Ignore `drained` here, because the earlier drop may have removed the queue's last unread rows.
     replaced = dropped in added
     if any(gone) and not drained:
         oid, dropped, _ = gone
         rewritten = any(int(table) <= highest < int(file) for table, file, _ in lines)
         replaced |= rewritten or gone != _sums({oid: dropped}) or dropped in added
-    packed = _SUMMARY.pack(max(hashes, default=0), 0 if replaced else dropped, *_sums(hashes))
+    if replaced or drained:
+        highest = dropped = 0
+    # Otherwise keep the highest OID even if its partition was dropped, so that a table that was
+    # created before that partition is not mistaken for a new one.
+    packed = _SUMMARY.pack(max([highest, *hashes]), dropped, *_sums(hashes))
     return int.from_bytes(packed), replaced
 
 

@@ -80,6 +80,8 @@ class Probe(NamedTuple):
     """The ranges (after, until] of the records that the sink has lost from the bases."""
     unrecorded: Position
     """The position up to which acked items must be resent although the ledger lacks them."""
+    exact: bool
+    """False if the sink may have some of the records in `gaps`."""
 
     @property
     def position(self) -> Position:
@@ -184,9 +186,20 @@ class Reconciler:
                 # The operator once passed --acked skip for a sink that lacked the early items. This
                 # sink has some of those items, so it must be a different sink that the queue used
                 # before. The choice to skip does not apply to it.
-                bases, gaps = check_bases(_without_skips(saved), offset_under)
+                saved = _without_skips(saved)
+                bases, gaps = check_bases(saved, offset_under)
                 last = self._open(self._queue.uuid, own)
-        unrecorded = 0
+        unrecorded, exact = 0, True
+        if self._file.state.origin < state.origin and bases and bases[-1].uuid:
+            # After the backup, the original queue may have counted records as lost and sent later
+            # ones. The sink offset does not show this, even if it equals the one in the backup.
+            choice = self._require_choice(
+                "the queue was restored from a backup, so it does not know whether the original "
+                "queue later found that the sink had lost acked items (see the log of its "
+                "forwarder, or its metric mpqueue_forward_sink_lost_total)"
+            )
+            if choice == "resend":
+                (bases, gaps), exact = check_bases(saved, lambda base: 0), False
         if not self._file.state.sink:
             resolved = history.newest_resolved(self._queue)
             if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
@@ -197,7 +210,7 @@ class Reconciler:
                 )
                 unrecorded = resolved if choice == "resend" else 0
         bases = tuple(verified.get(base, base) for base in bases)
-        return Probe(state, bases, last, gaps, unrecorded)
+        return Probe(state, bases, last, gaps, unrecorded, exact)
 
     def _destination(self) -> tuple[State, Bases]:
         """Return the state and the bases to use with the current sink, queue name and queue UUID.
@@ -270,13 +283,17 @@ class Reconciler:
     def check(self) -> tuple[Offset | None, int]:
         """Probe the sink, and return its offset and the number of acked items that it lacks.
 
-        A loss in the current sink is saved. The next run then knows of the loss even if it uses
-        another sink, or if other clients have hidden the evidence.
+        A loss is saved, unless the sink is known not to be the current one. The next run then knows
+        of the loss even if it uses another sink, or if other clients have hidden the evidence.
         """
         with self.remembering_discards():
             found = self.probe()
         missing, saved = self.count_missing(found), self._file.state
-        if (saved.sink, saved.name) == (found.state.sink, found.state.name):
+        # Another address may lead to the current sink, unless its items precede the last switch of
+        # sinks. It may also lead to a replica, so it cannot show that a known loss is repaired.
+        switch = max((base.position for base in self._file.bases if not base.uuid), default=0)
+        may_be_current = missing >= max(1, saved.missing) and found.position > switch
+        if saved.name == found.state.name and (saved.sink == found.state.sink or may_be_current):
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
@@ -295,6 +312,8 @@ class Reconciler:
         # during probe().
         state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
         position = found.position
+        self._exact &= found.exact
+        self.exact &= found.exact
         overtaken = ledger.write_off_ranges(found.overtaken)
         if (file.state.sink, file.state.name) != (state.sink, state.name):
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
@@ -338,6 +357,17 @@ class Reconciler:
         receipt = getattr(self._sink, "receipt", 0)
         if receipt and receipt != file.state.receipt:
             file.save(file.state._replace(receipt=receipt))
+
+    def save_missing(self) -> None:
+        """Save the number of records that a changed sink lacks, in case the run ends now.
+
+        If the sink offset cannot be read, any record may be missing.
+        """
+        file, position = self._file, 0
+        try:
+            position = position_of(self._sink.last_offset()) or end_of(file.bases)
+        finally:
+            file.save(file.state._replace(missing=self.ledger.count_missing(position)))
 
     def verify_bases(self) -> None:
         """Check that the sink still has the records that were sent before this queue was restored.

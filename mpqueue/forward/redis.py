@@ -24,7 +24,13 @@ from redis import exceptions as errors
 from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.sink import RecordRefused, SinkOptions, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import (
+    RecordRefused,
+    SinkChanged,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+)
 
 _OVERHEAD = 1 << 16
 _NO_ID = b"0-0"
@@ -125,6 +131,8 @@ class RedisStream:
             self.prefetch()
             accepted = int(connection.read_response())
         except FAILURES as error:
+            if "the stream ends at" in str(error):
+                raise SinkChanged(str(error)) from None
             raise sink_error(error) from None
         self._last_id = name
         return accepted

@@ -59,6 +59,14 @@ class SinkUnavailable(SinkError):
     """The sink is unreachable, full or too slow. The operation can be retried."""
 
 
+class SinkChanged(SinkUnavailable):
+    """A write has found that the sink is no longer as it last reported, so it may have lost data.
+
+    The forwarder calls `last_offset()` on the same connection and saves the number of missing
+    records before it reconnects.
+    """
+
+
 class SinkRefused(SinkError):
     """The sink is misconfigured or does not match the queue. Retrying will not help."""
 
@@ -121,6 +129,7 @@ class Sink(Protocol):
 
         Raises:
             RecordRefused: The first record can never be stored.
+            SinkChanged: The sink's offset is not the one that it last reported.
             SinkUnavailable: The write failed. The next `last_offset()` shows how much was stored.
         """
 

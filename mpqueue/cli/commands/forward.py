@@ -12,6 +12,7 @@ import re
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.cli.support.signals import Interrupts
 from mpqueue.forward import Forwarder, Sink, SinkLost, SinkRefused, SinkUnavailable, open_sink
 
 EXAMPLES = """\
@@ -161,6 +162,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     notifier = Notifier()
     failed, stopped = True, False
     forwarder._reported_after = (exit_codes.Terminated,)
+    forwarder._before_reporting = Interrupts.finalize_status
     try:
         forwarder.run(
             once=once,

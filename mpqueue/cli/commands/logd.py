@@ -11,11 +11,14 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 
 import mpqueue
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.cli.support.signals import Interrupts
+from mpqueue.forward import SinkRefused
 from mpqueue.forward.log_writer import LogFile, LogWriter
 from mpqueue.logging import record as records
 
@@ -85,6 +88,7 @@ def run(args: argparse.Namespace) -> int:
         )
         writer = LogWriter(queue, file, line, batch=BATCH, wait=args.wait, on_warning=output.report)
         writer._reported_after = (exit_codes.Terminated,)
+        writer._before_reporting = _finalize_status
         try:
             writer.run(once=args.until_empty, heartbeat=notifier.alive, interval=notifier.interval)
         except BlockingIOError as error:
@@ -98,6 +102,11 @@ def run(args: argparse.Namespace) -> int:
     if writer.loss_events or writer.lost or writer.missing:
         return exit_codes.CORRUPT
     return exit_codes.UNDECODABLE if writer.undecodable else exit_codes.OK
+
+
+def _finalize_status() -> None:
+    if not isinstance(sys.exception(), SinkRefused):  # The writer starts over after a refusal.
+        Interrupts.finalize_status()
 
 
 def _open(path: str, keys: str | None) -> mpqueue.Queue:

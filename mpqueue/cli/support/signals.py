@@ -7,7 +7,7 @@ import signal
 import sys
 import time
 from types import FrameType
-from typing import Self
+from typing import ClassVar, Self
 
 from mpqueue._util.signals import DUPLICATE_WINDOW_S, keep_exit_statuses, not_ignored
 from mpqueue.cli.support import exit_codes
@@ -51,8 +51,25 @@ class Interrupts:
     """
 
     number = 0
+    status_is_final = False
+    _current: ClassVar[Interrupts | None] = None
+
+    def __init__(self, *, exiting: bool = False) -> None:
+        """`exiting` is true if the process exits after the block."""
+        self._exiting = exiting
+
+    @classmethod
+    def finalize_status(cls) -> None:
+        """Keep later signals from interrupting the subcommand or changing its exit status.
+
+        A subcommand calls this before it erases the record of a failure that its exit status
+        reports. Its remaining work must be brief.
+        """
+        if cls._current is not None:
+            cls._current.status_is_final = True
 
     def __enter__(self) -> None:
+        Interrupts._current = self
         self._hook = sys.unraisablehook
         numbers = not_ignored(signal.SIGINT, signal.SIGTERM)
         self._previous = {number: signal.getsignal(number) for number in numbers}
@@ -64,9 +81,12 @@ class Interrupts:
     def __exit__(self, *_: object) -> None:
         if self._ignored_children:
             signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        # The interpreter removes Python handlers during its shutdown, but leaves SIG_IGN in place.
+        ignore = self._exiting and self.status_is_final
         for number, handler in self._previous.items():
-            signal.signal(number, handler)
+            signal.signal(number, signal.SIG_IGN if ignore else handler)
         sys.unraisablehook = self._hook
+        Interrupts._current = None
 
     def _raise(self, number: int, frame: FrameType | None) -> None:
         self._raised = time.monotonic()
@@ -74,10 +94,11 @@ class Interrupts:
             signal.signal(other, self._on_repeat)
         self.number = number
         watchdog.start()
-        raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated
+        if not self.status_is_final:
+            raise KeyboardInterrupt if number == signal.SIGINT else exit_codes.Terminated
 
     def _on_repeat(self, number: int, frame: FrameType | None) -> None:
-        if time.monotonic() - self._raised > DUPLICATE_WINDOW_S:
+        if not self.status_is_final and time.monotonic() - self._raised > DUPLICATE_WINDOW_S:
             _exit_now(number)
 
     def _unraisable(self, error: sys.UnraisableHookArgs) -> None:

@@ -34,6 +34,7 @@ from mpqueue.forward import (
     Forwarder,
     Record,
     RecordRefused,
+    SinkChanged,
     SinkLost,
     SinkRefused,
     SinkUnavailable,
@@ -82,7 +83,7 @@ class Broker:
     def write(self, batch: Sequence[Record]) -> int:
         self.world.step(may_fail=True)
         if self.end() != self.expected:
-            raise SinkUnavailable("the stream has changed")
+            raise SinkChanged("the stream has changed")
         good = list(itertools.takewhile(lambda each: each.body[:3] != b"bad", batch[: self.limit]))
         if not good:
             raise RecordRefused("bad")
@@ -319,15 +320,18 @@ class World:
             self.broker.roll_back(len(self.broker.stream) // 2)
         self.settle()
 
-    def restore(self, outcomes: list[str], records: int) -> None:
+    def restore(self, outcomes: list[str], records: int, meanwhile: int = 0) -> None:
         """Take a backup, let the original continue for a while, and then switch to the backup."""
         self.settle_origin()
         copy = self.directory / f"backup{len(self.paths)}"
         mpqueue.backup(self.paths[-1], copy)
-        consumed = set(self.consumed)
+        consumed, lost = set(self.consumed), self.lost
         self.consume(outcomes)
+        self.broker.roll_back(meanwhile)
         self.forward({})
-        self.consumed = consumed
+        # The restored queue must account for the losses that only the original has reported.
+        self.answer = "resend" if self.lost > lost else "skip"
+        self.consumed, self.lost = consumed, lost
         self.lineage.append(self.broker.stream)
         self.queue.close()
         self.paths.append(copy)
@@ -337,6 +341,7 @@ class World:
         if records:
             self.broker.roll_back(records)
         self.settle()
+        self.answer = None
 
     def rerun_restored(self, restores: int, runs: int, which: int, records: int) -> None:
         """Lose records of earlier queues only after the restored queue has been forwarded.
@@ -467,7 +472,7 @@ OTHER = st.one_of(
     event("lose_state", st.sampled_from([None, b"", b"corrupt"]), st.just(0) | RECORDS),
     event("use_older_state", st.integers(0, 9), st.integers(0, 6), st.just(0) | RECORDS),
     event("rerun_restored", st.integers(1, 2), st.integers(0, 2), st.integers(1, 7), RECORDS),
-    event("restore", OUTCOMES, st.just(0) | RECORDS),
+    event("restore", OUTCOMES, st.just(0) | RECORDS, st.just(0) | RECORDS),
 )
 ROUND = st.tuples(
     PUT,

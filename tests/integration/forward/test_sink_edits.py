@@ -259,3 +259,34 @@ def test_only_unsafe_changes_to_time_partitions_require_a_choice(
         forward_once(postgres.url)
         client.execute(create.format("present", 2001, 3000))
         assert "may have been replaced" in forward_once(postgres.url, code=7)
+
+
+@pytest.mark.parametrize("restored", ["table", "partition", "newer partition"])
+def test_dropping_a_partition_does_not_count_as_draining_the_table(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, restored: str
+) -> None:
+    table = (
+        "DROP TABLE IF EXISTS mpq_message, older, newer; CREATE TABLE mpq_message (queue uuid, "
+        "epoch bigint, seq bigint, payload bytea, headers json, enqueued_at timestamptz) "
+        "PARTITION BY RANGE (seq); CREATE TABLE older (LIKE mpq_message); "
+        "CREATE TABLE empty PARTITION OF mpq_message FOR VALUES FROM (-9) TO (0); "
+        "CREATE TABLE newer (LIKE mpq_message); "
+        "CREATE TABLE unread PARTITION OF mpq_message FOR VALUES FROM (0) TO (100)"
+    )
+    attach = "ALTER TABLE mpq_message ATTACH PARTITION {} DEFAULT"
+    restores = {
+        "table": table,
+        "partition": attach.format("older"),
+        "newer partition": attach.format("newer"),
+    }
+    with postgres.client() as client:
+        client.execute(table)
+        open_queue().put(b"1")
+        forward_once(postgres.url, "--create")
+        client.execute("DROP TABLE unread")
+        forward_once(postgres.url)
+        client.execute(restores[restored])
+        assert "may have been replaced" in forward_once(postgres.url, code=7)
+        forward_once(postgres.url, "--acked", "skip")
+        client.execute(table)  # The choice has settled the drop, and the table is drained.
+        forward_once(postgres.url)

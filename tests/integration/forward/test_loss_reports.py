@@ -1,0 +1,212 @@
+"""A signal, a restored backup or another host name must not hide a loss or inflate its count."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from brokers import Broker
+from conftest import OpenQueue
+from forward_rig import broker
+from mpqueue import metrics
+from mpqueue.cli import main
+from mpqueue.cli.support.exit_codes import Terminated
+from mpqueue.forward import Forwarder, SinkChanged, SinkRefused, SinkUnavailable, open_sink
+from test_forwarder import MemorySink, PerQueueSink, run
+
+__all__ = ["broker"]  # a fixture
+
+
+def put_and_forward(q: mpqueue.Queue, sink: MemorySink) -> None:
+    """Forward 100 items, of which the queue keeps only the last few."""
+    for _ in range(20):
+        q.put_many([bytes(20_000)] * 5)
+    run(q, sink)
+
+
+def stop_at_the_first_retry(q: mpqueue.Queue, sink: Any, between: Any) -> Forwarder:
+    def warn(text: str) -> None:
+        if "retrying" in text:
+            raise Terminated
+
+    def heartbeat() -> None:
+        if forwarder.sent == 2:
+            between()
+
+    q.put_many([b"1", b"2", b"3"])
+    forwarder = Forwarder(q, sink, batch=1, on_warning=warn)
+    with pytest.raises(Terminated):
+        forwarder.run(once=True, heartbeat=heartbeat)
+    assert metrics.read(q.path).values["forward_lag_items"] == len(q) + forwarder.missing
+    return forwarder
+
+
+def test_a_rollback_that_a_write_finds_is_saved_before_the_retry(
+    broker: Broker, open_queue: OpenQueue
+) -> None:
+    def roll_back() -> None:  # Broker.roll_back() may close the connection.
+        if broker.url.startswith("nats"):
+            broker.call(lambda js: js.delete_stream("mpq"))
+            broker.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))
+        elif broker.url.startswith("redis"):
+            broker.client().delete(f"mpq:spool:{q.uuid}")
+        else:
+            with broker.client() as client:
+                client.execute("DELETE FROM mpq_source WHERE queue = %s", [q.uuid])
+
+    q = open_queue()
+    assert stop_at_the_first_retry(q, open_sink(broker.url, create=True), roll_back).missing == 2
+
+
+def test_a_shortened_file_is_saved_before_the_retry(open_queue: OpenQueue, tmp_path: Path) -> None:
+    def shorten() -> None:
+        os.truncate(file, file.read_bytes().index(b"\n") + 1)
+
+    file = tmp_path / "out"
+    assert stop_at_the_first_retry(open_queue(), open_sink(f"file:{file}"), shorten).missing == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "answers", "missing"),
+    [(SinkChanged, True, 0), (SinkChanged, False, 2), (SinkUnavailable, False, 0)],
+    ids=["harmless change", "unknown change", "outage"],
+)
+def test_a_failed_write_counts_as_missing_only_what_the_sink_may_lack(
+    open_queue: OpenQueue, error: type[Exception], answers: bool, missing: int
+) -> None:
+    def fail() -> None:
+        sink.errors.append(error("failed"))
+        if not answers:
+            sink.last_offset = mock.Mock(side_effect=SinkUnavailable("closed"))
+
+    sink = MemorySink()
+    assert stop_at_the_first_retry(open_queue(), sink, fail).missing == missing
+
+
+SIGNAL_AT_EVERY_STEP = """
+import os, signal, sys
+from mpqueue.__main__ import main
+from mpqueue._core.forward_state import StateFile
+
+def terminate(*_, kill=os.kill, pid=os.getpid(), number=signal.SIGTERM):
+    kill(pid, number)
+
+class Last:
+    __del__ = terminate  # This runs after the interpreter has removed its signal handlers.
+
+def close(file, original=StateFile.close, **options):
+    original(file, **options)
+    sys.setprofile(terminate)
+
+StateFile.close, last = close, Last()
+status = main()
+sys.setprofile(None)
+sys.exit(status)
+"""
+
+
+@pytest.mark.parametrize("command", ["forward", "logd"])
+def test_sigterm_does_not_replace_the_status_of_a_reported_loss(
+    open_queue: OpenQueue, tmp_path: Path, command: str
+) -> None:
+    file = tmp_path / "out"
+    words = [f"file:{file}", "--once"]
+    if command == "logd":
+        words = ["--file", str(file), "--raw", "--until-empty"]
+    with open_queue() as q:
+        q.put_many([b"1", b"2"])
+    before = signal.getsignal(signal.SIGTERM)
+    assert main([command, q.path, *words]) == 0
+    assert signal.getsignal(signal.SIGTERM) == before
+    Path(q.path, "control").unlink()  # Recovery deletes the acked items.
+    os.truncate(file, file.read_bytes().index(b"\n") + 1)
+    program = [sys.executable, "-P", "-c", SIGNAL_AT_EVERY_STEP]
+    assert subprocess.run([*program, command, q.path, *words]).returncode == 5
+
+
+@pytest.mark.parametrize("later", [0, 1], ids=["same offset", "later offset"])
+@pytest.mark.parametrize("choice", ["resend", "skip"])
+def test_a_backup_does_not_assume_that_the_original_lost_nothing(
+    open_queue: OpenQueue, tmp_path: Path, later: int, choice: str
+) -> None:
+    q, sink = open_queue(segment_size=1 << 18), PerQueueSink()
+    put_and_forward(q, sink)
+    mpqueue.backup(q.path, tmp_path / "copy")
+    sink.records.clear()
+    q.put_many([b"later"] * later)
+    assert run(q, sink).lost
+    with mpqueue.Queue(tmp_path / "copy") as restored:
+        with pytest.raises(SinkRefused, match="restored from a backup"):
+            run(restored, sink)
+        found = run(restored, sink, acked=choice)
+        assert found.resent + found.lost == (100 if choice == "resend" else 0)
+        assert found.lost_is_exact == (choice == "skip")
+        again = run(restored, sink)
+        assert (again.resent, again.lost) == (0, 0)
+
+
+@pytest.mark.parametrize("unreported", [False, True])
+def test_restoring_a_backup_twice_over_a_queue_counts_only_real_losses(
+    open_queue: OpenQueue, spool: Path, tmp_path: Path, unreported: bool
+) -> None:
+    def restore() -> mpqueue.Queue:
+        shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
+        return open_queue()
+
+    sink = PerQueueSink()
+    with open_queue(segment_size=1 << 18) as q:
+        put_and_forward(q, sink)
+        mpqueue.backup(spool, tmp_path / "copy")
+    with restore() as q:
+        run(q, sink, acked="skip")
+        put_and_forward(q, sink)
+        failed = Forwarder(q, sink, on_warning=lambda text: None)
+        if unreported:
+            sink.records.clear()
+            with pytest.raises(KeyboardInterrupt):
+                failed.run(heartbeat=mock.Mock(side_effect=KeyboardInterrupt))
+            assert failed.lost
+    with restore() as q:
+        mpqueue.backup(spool, tmp_path / "second")
+        with mpqueue.Queue(tmp_path / "second") as second:
+            for each in (q, second):
+                found = run(each, sink, acked="skip")
+                assert (found.resent, found.lost) == (0, failed.lost)
+                assert run(each, sink).lost == 0
+
+
+def test_a_check_through_another_address_saves_a_loss_but_does_not_clear_one(
+    open_queue: OpenQueue,
+) -> None:
+    def check(records: int) -> float:
+        alias = MemorySink()
+        alias.name, alias.records = "alias", sink.records[:records]
+        Forwarder(q, alias).check()
+        return metrics.read(q.path).values["forward_lag_items"]
+
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2", b"3"])
+    run(q, sink)
+    assert [check(3), check(1), check(3)] == [0, 2, 2]
+    assert run(q, sink).resent == 0
+    assert sink.opened[-1].receipt < 0
+    assert metrics.read(q.path).values["forward_lag_items"] == 0
+
+
+def test_a_check_of_a_sink_that_was_left_with_skip_saves_nothing(open_queue: OpenQueue) -> None:
+    q, old, new = open_queue(), MemorySink(), MemorySink()
+    new.name = "new"
+    for sink in (old, new):
+        q.put(b"item")
+        run(q, sink, acked="skip")
+    Forwarder(q, old).check()
+    assert metrics.read(q.path).values["forward_lag_items"] == 0
