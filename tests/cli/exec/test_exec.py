@@ -490,36 +490,3 @@ def test_closed_or_broken_stderr_is_tolerated(rig: Rig, how: str) -> None:
     rig.run("--", "sh", "-c", "echo talk >&2", **options)
     os.close(writing)
     assert len(rig.q) == 0
-
-
-READ_LOOP = 'while IFS= read -r line; do echo "$line" >>ran; done'
-
-
-@pytest.mark.parametrize(
-    "command", [["sh", "-c", READ_LOOP], ["./loop"], ["env", "A=1", "sh", "loop.sh"]]
-)
-def test_a_read_loop_cannot_skip_a_body_without_a_newline(rig: Rig, command: list[str]) -> None:
-    (rig.where / "loop").write_text(f"#!/bin/sh\n{READ_LOOP} </dev/stdin\n")
-    (rig.where / "loop").chmod(0o755)
-    (rig.where / "loop.sh").write_text("while read line\ndo\n  echo $line >>ran\ndone\n")
-    rig.q.put_many([b"one\n", b"two"])
-    assert "--lines" in rig.run("--", *command, code=2)
-    assert (rig.lines("ran"), len(rig.q)) == (["one"], 1)
-    rig.run("--lines", "--", *command)
-    assert (rig.lines("ran"), len(rig.q)) == (["one", "two"], 0)
-
-
-@pytest.mark.parametrize(
-    ("options", "script"),
-    [
-        ([], 'while read line || [ -n "$line" ]; do echo $line >>ran; done'),
-        ([], f'echo "$(cat)" |\n  {READ_LOOP}'),
-        ([], f'echo "$(cat)" >list; {READ_LOOP} <list'),
-        ([], "# A while read loop would not work.\ncat >ran"),
-        (["--raw"], f'log() {{ {READ_LOOP}; }}; echo "$(cat)" | log'),
-    ],
-)
-def test_other_read_loops_receive_the_exact_body(rig: Rig, options: list[str], script: str) -> None:
-    rig.q.put(b"one")
-    rig.run(*options, "--", "sh", "-c", script)
-    assert rig.lines("ran") == ["one"]

@@ -51,11 +51,6 @@ def configure(parser: argparse.ArgumentParser) -> None:
         type=arguments.int_range(1, BATCH_MAX),
     )
     framing.add_format(parser, None)
-    parser.add_argument(
-        "--raw",
-        action="store_true",
-        help="pass a body without a final newline even if the command has a `while read` loop",
-    )
     supervision.add_options(
         parser,
         on_timeout="send SIGTERM to a command's process group",

@@ -25,7 +25,6 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
-from mpqueue.cli.commands.exec.read_loop import has_read_loop
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import exit_codes, key_file, output, queues
@@ -84,8 +83,6 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        unspecified = args.format is None and args.batch is None and not args.raw
-        self._needs_newline = unspecified and has_read_loop(args.command)
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
 
@@ -162,14 +159,6 @@ class Runner(Supervisor):
             variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
         parts = self._input(bodies)
         stdin = parts[0] if len(parts) == 1 else b"".join(parts)
-        if self._needs_newline and stdin[-1:] != b"\n":
-            self._refuse_command(
-                items,
-                "the command has a `while read` loop, which would skip the last line of a body "
-                "that does not end with a newline; pass --lines to add the newline, or --raw if "
-                "the loop does not read the body",
-            )
-            return
         environ = {**self._environ, **variables}
         self.deliveries.begin(items)
         try:
