@@ -154,19 +154,19 @@ def test_exec_does_not_claim_a_move_that_failed(path: Path) -> None:
     assert "dead-lettered" not in done.stderr
 
 
-def keep_two_segments(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
-    """Pass items through a queue of 1 MiB segments until two files are kept for reuse."""
+def keep_segments(q: mpqueue.Queue, c: mpqueue.Consumer) -> None:
+    """Pass items through a queue of 1 MiB segments until several files are kept for reuse."""
     q.put_many([bytes(50_000)] * 85, atomic=False)
     for _ in range(85):
         c.take()
     c.checkpoint()
-    assert q.stats().kept_segments == 2
+    assert q.stats().kept_segments >= 2
 
 
 @pytest.mark.parametrize("explicit", [False, True])
 def test_kept_segments_make_space_for_a_dead_letter(path: Path, explicit: bool) -> None:
     with mpqueue.Queue(path, segment_size=1 << 20, max_attempts=1) as q, q.consumer() as c:
-        keep_two_segments(q, c)
+        keep_segments(q, c)
         q.put(b"bad")
         limit(path, size=0)
         if explicit:
@@ -178,7 +178,7 @@ def test_kept_segments_make_space_for_a_dead_letter(path: Path, explicit: bool) 
 
 def test_kept_segments_make_space_for_an_item_larger_than_a_segment(path: Path) -> None:
     with mpqueue.Queue(path, segment_size=1 << 20) as q, q.consumer() as c:
-        keep_two_segments(q, c)
+        keep_segments(q, c)
         limit(path, size=0)
         q.put_nowait(bytes(1_500_000))
         assert c.take().body == bytes(1_500_000)

@@ -724,7 +724,7 @@ def test_retained_items_survive_until_the_next_run(open_queue: OpenQueue, reboot
     assert main(["verify", q.path]) == 0
     q.set_options(retain=0)
     q.checkpoint()
-    assert not Path(q.path, "segment-000000000003").exists()
+    assert not Path(q.path, "segment-000000000005").exists()  # The first four are kept for reuse.
 
 
 def test_an_idle_forwarder_syncs_its_last_confirmation(
