@@ -6,6 +6,7 @@ import contextlib
 import faulthandler
 import inspect
 import io
+import multiprocessing
 import os
 import pkgutil
 import signal
@@ -40,6 +41,8 @@ class Application:
     handler: Callable[[Any], object] | str
     initializer: Callable[..., object] | str | None
     initargs: tuple[Any, ...]
+    start_method: str | None
+    """The application's default in `multiprocessing`, or None for that of the platform."""
 
 
 def main(
@@ -60,6 +63,8 @@ def main(
     if method == "fork":
         output.after_fork(shared)
     _configure_process(end)
+    # multiprocessing has made the pool's method the default, which would affect the handler.
+    multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited)
     end.send(Report("exiting", cause="; ".join(output.finalize(inherited, needed=end))))
 

@@ -5,6 +5,7 @@ import atexit
 import contextlib
 import gzip
 import io
+import multiprocessing
 import os
 import resource
 import shelve
@@ -372,3 +373,15 @@ def test_the_files_of_a_job_cannot_replace_closed_standard_streams(tmp_path: Pat
         q.put(b"job")
     command = '"$0" -m mpqueue work spool jobs:handle -j 1 --until-empty <&- 2>&-'
     subprocess.run(["sh", "-c", command, sys.executable], cwd=tmp_path, check=True)
+
+
+def test_a_handler_keeps_the_default_start_method_of_multiprocessing(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(
+        "import multiprocessing\ndef handle(value): print(multiprocessing.get_start_method())\n"
+    )
+    with mpqueue.Queue(tmp_path / "spool") as q:
+        q.put(b"job")
+    arguments = ["work", "spool", "jobs:handle", "-j", "1", "--until-empty"]
+    command = [sys.executable, "-m", "mpqueue", *arguments]
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert printed.split() == multiprocessing.get_all_start_methods()[:1]
