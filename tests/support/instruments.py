@@ -6,6 +6,7 @@ Set MPQ_BUILD to reuse one build directory across pytest runs.
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import subprocess
 from collections.abc import Generator
@@ -32,7 +33,8 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     """Implement the `each_value` marker for tests whose parameters are independent.
 
     The default suite runs enough combinations to use every value of every parameter. The other
-    combinations are marked exhaustive.
+    combinations are marked exhaustive. Unless MPQ_FULL=1, only a third of those are collected, and
+    the seed determines which third.
     """
     cases = yield
     if isinstance(cases, list) and cases and cases[0].get_closest_marker("each_value"):
@@ -46,6 +48,10 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
             unused = {case: values - used for case, values in unused.items()}
         for case in unused:
             case.add_marker(pytest.mark.exhaustive)
+        if not FULL:
+            shuffled = random.Random(os.environ["MPQ_SEED"]).sample(list(unused), len(unused))
+            omitted = set(shuffled) - set(shuffled[::3])
+            cases = [case for case in cases if case not in omitted]
     return cases
 
 

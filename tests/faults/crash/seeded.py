@@ -79,11 +79,14 @@ class Bug:
 
     def apply(self, directory: Path) -> None:
         """Write the bug into a copy of the sources."""
-        path = directory / self.file
-        text = path.read_text()
+        (directory / self.file).write_text(self.modified(directory))
+
+    def modified(self, directory: Path) -> str:
+        """Return the text of `file` with the bug inserted."""
+        text = (directory / self.file).read_text()
         if text.count(self.search) != 1:
             raise LookupError(f"{self.file}: {text.count(self.search)} matches for {self.name!r}")
-        path.write_text(text.replace(self.search, self.replace))
+        return text.replace(self.search, self.replace)
 
 
 BUGS = (
@@ -637,10 +640,16 @@ def main() -> int:
     parser.add_argument("--only", nargs="*", default=[], help="select bugs by a part of their name")
     parser.add_argument("--built", type=Path, help="existing build directory for the same core")
     parser.add_argument("--trust", action="store_true", help="skip the runs on the unmodified core")
+    parser.add_argument("--sample", type=int, metavar="SEED", help="test a third of the slow bugs")
     options = parser.parse_args()
     bugs = [b for b in BUGS if not options.only or any(part in b.name for part in options.only)]
     if not bugs:
         parser.error("no bug has such a name")
+    if options.sample is not None:
+        slow = [bug for bug in bugs if bug.command[0] in ("steps", "bitrot")]
+        for bug in set(slow) - set(slow[options.sample % 3 :: 3]):
+            bug.modified(NATIVE)  # Fail if the bug no longer matches the source.
+            bugs.remove(bug)
     bugs.sort(key=lambda bug: bug.file not in EVERYWHERE)  # the longest builds first
     with tempfile.TemporaryDirectory(prefix="mpq-seeded-") as directory:
         caught = run(bugs, Path(directory), options.built, trust=options.trust)

@@ -114,5 +114,6 @@ def test_corruption_causes_no_invalid_memory_access(built: Path) -> None:
 
 
 @pytest.mark.skipif(not PROOF, reason="tests of the instruments themselves: .ci/run proof")
-def test_every_seeded_bug_is_caught(built: Path) -> None:
-    run(sys.executable, "-P", HERE / "seeded.py", "--built", built, "--trust")
+def test_seeded_bugs_are_caught(built: Path, seed: int) -> None:
+    sample = () if FULL else ("--sample", seed)
+    run(sys.executable, "-P", HERE / "seeded.py", "--built", built, "--trust", *sample)
