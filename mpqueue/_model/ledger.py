@@ -55,7 +55,11 @@ class Kind(enum.IntEnum):
     SENT = 0
     """Every position was sent."""
     PRESUMED = 1
-    """A power cut erased this part of the ledger. Its unresolved items are presumed to be sent."""
+    """The unresolved items are presumed to be sent, and a count of lost ones is an upper bound.
+
+    Either a power cut erased this part of the ledger, or a restored queue is resending records that
+    the sink may still have.
+    """
     SUMMARY = 2
     """Some of the positions were sent, but it is not known which."""
 

@@ -62,10 +62,13 @@ class Forwarder:
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
             tell whether the sink has lost them. This happens if the sink has a new address or name
-            and no items from this queue, if the queue has no record of what was sent or has just
-            been restored from a backup, or if the sink's storage has changed and items are gone.
-            "resend" treats the items as lost by the sink, "skip" sends only queued items, and None
-            raises `SinkRefused`. The choice expires when `run()` has connected once.
+            and no items from this queue, if the queue has no record of what was sent, or if the
+            sink's storage has changed and items are gone. "resend" treats the items as lost by the
+            sink, "skip" does not resend them, and None raises `SinkRefused`. The choice expires
+            when `run()` has connected once.
+        trust_backup: For the first run of a restored queue, assert that the original's forwarder
+            neither counted a loss nor raised `SinkRefused` after the backup. That run needs either
+            this argument or `acked="resend"` if any items were forwarded before the backup.
         on_warning: Receives warnings for the operator. By default they are logged.
 
     Raises:
@@ -99,6 +102,7 @@ class Forwarder:
     """The number of times that corrupt data in the queue was skipped. Like `lost`, it includes the
     earlier events that no forwarder has reported."""
 
+    _restored = False  # Whether check() found that the next run must decide to trust a backup.
     # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
     # always treated as one of them. After any other exception, the count stays in the state file,
     # so that the next run reports it.
@@ -122,6 +126,7 @@ class Forwarder:
         wait: float | None = None,
         strict: bool = False,
         acked: Literal["resend", "skip"] | None = None,
+        trust_backup: bool = False,
         on_warning: Callable[[str], object] | None = None,
     ) -> None:
         if not batch >= 1 or not batch_bytes >= 1:
@@ -147,6 +152,7 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
+        self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
         self._records = Records(self._offsets)
@@ -246,7 +252,8 @@ class Forwarder:
         tables or the stream, and registers the queue in PostgreSQL.
 
         Returns:
-            The offset of the sink's last record from this queue, or None if it has none.
+            The offset of the sink's last record from this queue or from the queue that it was
+            restored from, or None if the sink has none.
 
         Raises:
             ConsumerBusy: The queue already has a consumer.
@@ -258,9 +265,11 @@ class Forwarder:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
-                last, self.missing = self._reconciler(file).check()
+                found, self.missing = self._reconciler(file).check()
                 self.lost = self._reported_lost + file.state.unreported
-            return last
+            self._restored = found.restored
+            inherited = found.bases and found.bases[-1].uuid
+            return found.last or (offset_of(found.position) if inherited else None)
 
     def _open_state(self) -> StateFile:
         return StateFile(self._queue)
@@ -275,16 +284,17 @@ class Forwarder:
             name=self._name,
             strict=self._strict,
             acked=self._use_choice,
+            on_choice=self._report_choice,
+            trust_backup=self._trust_backup,
             warn=warn,
         )
 
     def _use_choice(self) -> str | None:
-        if self._acked is not None:
-            self._warn(
-                f"{self._sink.name}: cannot tell whether the sink has all acked items, so "
-                f"--acked {self._acked} applies"
-            )
         return self._acked
+
+    def _report_choice(self, problem: str) -> None:
+        if self._acked is not None:
+            self._warn(f"{self._sink.name}: --acked {self._acked} applies because {problem}")
 
     def _forward(
         self,
@@ -443,9 +453,7 @@ class Forwarder:
                 reconciler.report_loss(file.state.unreported - unreported)
             self.lost_is_exact &= reconciler.exact
             if self.resent > resent:
-                text = count(self.resent - resent, "record", "were")
-                lost = "lost" if reconciler.offset_is_exact else "possibly lost"
-                self._warn(f"{self._sink.name}: {text} {lost} by the sink and sent again")
+                reconciler.report_resent(self.resent - resent)
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
         return reconciler.missing_records()

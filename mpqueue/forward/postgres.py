@@ -551,6 +551,11 @@ class PostgresTables:
 def _parse(url: str) -> dict[str, Any]:
     """Return the URL's parameters, or raise a ValueError that quotes no part of the URL."""
     check(url)
+    # libpq reads everything before such an @ as the user and password, and the rest as the host.
+    if re.match(r"[^/]*//[^/@]*\?[^/@]*=[^/@]*@", url):
+        raise ValueError(
+            "the URL is ambiguous; in an option, write @ as %40, and in a password, write ? as %3F"
+        )
     try:
         given = conninfo_to_dict(url)
     except psycopg.ProgrammingError as error:

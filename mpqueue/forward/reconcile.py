@@ -25,7 +25,8 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, NoReturn
 
@@ -37,6 +38,7 @@ from mpqueue._model.ledger import (
     Base,
     Bases,
     Change,
+    Kind,
     Position,
     check_bases,
     end_of,
@@ -65,6 +67,13 @@ _START_OVER = (
     "the acked items there too, or --acked skip to send only the queued items"
 )
 
+_SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether readers removed them"
+_FOREIGN = "the sink has a record that is not in the ledger"
+_RESTORED = (
+    "the queue was restored from a backup, so it does not know whether the original queue later "
+    "found that the sink had lost acked items, or may have lost them"
+)
+
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
@@ -80,8 +89,8 @@ class Probe(NamedTuple):
     """The ranges (after, until] of the records that the sink has lost from the bases."""
     unrecorded: Position
     """The position up to which acked items must be resent although the ledger lacks them."""
-    exact: bool
-    """False if the sink may have some of the records in `gaps`."""
+    restored: bool
+    """Whether the queue was just restored from a backup, and relies on the original's records."""
 
     @property
     def position(self) -> Position:
@@ -114,6 +123,8 @@ class Reconciler:
         name: str | None,
         strict: bool,
         acked: Callable[[], str | None],
+        on_choice: Callable[[str], object],
+        trust_backup: bool,
         warn: Callable[[str], object],
     ) -> None:
         self._queue = queue
@@ -123,12 +134,15 @@ class Reconciler:
         self._name = name
         self._strict = strict
         self._acked = acked
+        self._on_choice = on_choice
+        self._trust_backup = trust_backup
         self._warn = warn
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
+        self._sink_is_new = False  # Whether the records being resent went to another destination.
         self.exact = not file.state.unreported
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.ledger = file.ledger
@@ -172,7 +186,7 @@ class Reconciler:
         if last is not None:
             explained = self._explains(last, state)
             self._validate(last, explained)
-            if has_sent and not explained and self._acked() != "skip":
+            if has_sent and not explained and self._choice(_FOREIGN) != "skip":
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.
                 raise SinkRefused(
@@ -189,17 +203,8 @@ class Reconciler:
                 saved = _without_skips(saved)
                 bases, gaps = check_bases(saved, offset_under)
                 last = self._open(self._queue.uuid, own)
-        unrecorded, exact = 0, True
-        if self._file.state.origin < state.origin and bases and bases[-1].uuid:
-            # After the backup, the original queue may have counted records as lost and sent later
-            # ones. The sink offset does not show this, even if it equals the one in the backup.
-            choice = self._require_choice(
-                "the queue was restored from a backup, so it does not know whether the original "
-                "queue later found that the sink had lost acked items (see the log of its "
-                "forwarder, or its metric mpqueue_forward_sink_lost_total)"
-            )
-            if choice == "resend":
-                (bases, gaps), exact = check_bases(saved, lambda base: 0), False
+        unrecorded = 0
+        restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
         if not self._file.state.sink:
             resolved = history.newest_resolved(self._queue)
             if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
@@ -210,7 +215,7 @@ class Reconciler:
                 )
                 unrecorded = resolved if choice == "resend" else 0
         bases = tuple(verified.get(base, base) for base in bases)
-        return Probe(state, bases, last, gaps, unrecorded, exact)
+        return Probe(state, bases, last, gaps, unrecorded, restored)
 
     def _destination(self) -> tuple[State, Bases]:
         """Return the state and the bases to use with the current sink, queue name and queue UUID.
@@ -265,8 +270,13 @@ class Reconciler:
         # needed again if the queue is later forwarded to its previous sink.
         return state, (*(base for base in bases if base.position <= skipped), Base(skipped))
 
+    def _choice(self, problem: str) -> str | None:
+        """Return the operator's choice, and report that it was used to resolve `problem`."""
+        self._on_choice(problem)
+        return self._acked()
+
     def _require_choice(self, problem: str) -> str:
-        if (choice := self._acked()) is None:
+        if (choice := self._choice(problem)) is None:
             raise SinkRefused(
                 f"{self._queue.path}: {problem}; nothing was sent or acked. Pass --acked resend to "
                 "send the acked items again and count those that are no longer stored as lost, or "
@@ -280,24 +290,50 @@ class Reconciler:
         unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
         return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
-    def check(self) -> tuple[Offset | None, int]:
-        """Probe the sink, and return its offset and the number of acked items that it lacks.
+    def check(self) -> tuple[Probe, int]:
+        """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
-        A loss is saved, unless the sink is known not to be the current one. The next run then knows
-        of the loss even if it uses another sink, or if other clients have hidden the evidence.
+        The state file describes the sink of the last run, so it is updated only for that address
+        and name. The next run then knows of a loss even if it uses another sink, or if other
+        clients have hidden the evidence.
         """
-        with self.remembering_discards():
+        saved = self._file.state
+        current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
+        with self.remembering_discards() if current else nullcontext():
             found = self.probe()
-        missing, saved = self.count_missing(found), self._file.state
-        # Another address may lead to the current sink, unless its items precede the last switch of
-        # sinks. It may also lead to a replica, so it cannot show that a known loss is repaired.
-        switch = max((base.position for base in self._file.bases if not base.uuid), default=0)
-        may_be_current = missing >= max(1, saved.missing) and found.position > switch
-        if saved.name == found.state.name and (saved.sink == found.state.sink or may_be_current):
+        missing = self.count_missing(found)
+        if current:
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
-        return found.last, missing
+        return found, missing
+
+    def _distrust_backup(self, found: Probe) -> Probe:
+        """Treat every record from before the backup as possibly lost, if the operator agrees.
+
+        After the backup, the original queue may have counted records as lost and sent later ones.
+        The sink offset does not show this, even if it equals the one in the backup.
+        """
+        # "skip" is a statement about the sink, so it does not answer this question. If it did, an
+        # operator who had only read the original's log would also dismiss the sink's own doubts.
+        if self._acked() != "resend":
+            raise SinkRefused(
+                f"{self._queue.path}: {_RESTORED}; nothing was sent or acked. If the original's "
+                "forwarder neither counted a loss nor stopped with exit status 7 after the backup, "
+                "add --trust-backup. Otherwise, pass --acked resend to send the acked items again "
+                "and count those that are no longer stored as lost"
+            )
+        self._on_choice(_RESTORED)
+        bases, _ = check_bases(found.bases, lambda base: 0)
+        after, until = end_of(bases), position_of(found.state.offset)
+        # The sink may still have these records. Record that in the ledger, so that their loss is
+        # reported as an upper bound even if a later run counts it.
+        spans = [
+            span._replace(kind=Kind.PRESUMED) if span.kind == Kind.SENT else span
+            for span in self.ledger.between(after, until)
+        ]
+        self._file.apply(Change(after, until, spans))
+        return found._replace(bases=bases, gaps=[(after, until)])
 
     def connect(self) -> None:
         """Open the sink, and durably record its offset.
@@ -307,15 +343,17 @@ class Reconciler:
         counted as lost, or SinkLost is raised if `strict` is set.
         """
         found = self.probe()
+        if found.restored and not self._trust_backup:
+            found = self._distrust_backup(found)
         ledger, file = self.ledger, self._file
         # Take the loss counts from the state file again, because logd's sink can increase them
         # during probe().
         state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
         position = found.position
-        self._exact &= found.exact
-        self.exact &= found.exact
+        self._sink_is_new &= ledger.sink < ledger.confirmed
         overtaken = ledger.write_off_ranges(found.overtaken)
         if (file.state.sink, file.state.name) != (state.sink, state.name):
+            self._sink_is_new = not position
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
             if found.bases and not found.bases[-1].uuid:
                 # The operator chose to skip the acked items, so the records that the previous sink
@@ -421,7 +459,10 @@ class Reconciler:
         host = socket.gethostname()
         source = Source(
             uuid, state.name, host, state.offset, queue._files_uuid, state.receipt, renamed
-        )._replace(acked=self._acked, offered=(state.offered_epoch, state.offered_seq))
+        )._replace(
+            acked=partial(self._choice, _SINK_IS_UNSURE),
+            offered=(state.offered_epoch, state.offered_seq),
+        )
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         descriptors.reserve_standard_streams()
@@ -565,6 +606,14 @@ class Reconciler:
         """False if the sink may have stored records after the offset that it last reported."""
         return getattr(self._sink, "_offset_is_exact", True)
 
+    def report_resent(self, resent: int) -> None:
+        """Warn that `resent` records were sent again."""
+        why = "lost by" if self.offset_is_exact else "possibly lost by"
+        why = "missing from" if self._sink_is_new else why
+        self._warn(
+            f"{self._sink.name}: {count(resent, 'record', 'were')} {why} the sink and sent again"
+        )
+
     def report_loss(self, lost: int) -> None:
         """Warn that `lost` records were counted as lost since the previous warning."""
         self.exact &= self.offset_is_exact
@@ -597,8 +646,9 @@ class Reconciler:
                 "previous sink lacked"
             )
         exact &= self.offset_is_exact
+        verb = "lacks" if self._sink_is_new else "lost"
         return (
-            f"{self._sink.name}: the sink lost {'' if exact else 'at most '}"
+            f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
             f"{count(lost, 'record')} that could not be resent; increase the queue's retain option "
             "to keep acked items for resending"
         )

@@ -76,6 +76,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="what to do with acked items if the forwarder cannot tell whether the sink has lost "
         "them (default: stop)",
     )
+    parser.add_argument(
+        "--trust-backup",
+        action="store_true",
+        help="for the first run of a restored queue: the original's forwarder neither counted a "
+        "loss nor stopped with exit status 7 after the backup",
+    )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
         "--once", action="store_true", help="exit when no item is ready, instead of waiting"
@@ -120,6 +126,7 @@ def run(args: argparse.Namespace) -> int:
                 wait=args.wait,
                 strict=args.strict,
                 acked=args.acked,
+                trust_backup=args.trust_backup,
                 on_warning=output.report,
             )
         try:
@@ -129,12 +136,17 @@ def run(args: argparse.Namespace) -> int:
                 if forwarder.missing:
                     offset = (
                         f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
-                        "next run resends or counts as lost"
+                        "next run to this sink resends or counts as lost"
                     )
                 if forwarder.lost:
                     offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
                 incomplete = forwarder.missing or forwarder.lost
                 unverified = list(getattr(sink, "unverified", ()))
+                if forwarder._restored:
+                    unverified.append(
+                        "whether the original queue found a loss after the backup, so the first "
+                        "run needs --trust-backup or --acked resend"
+                    )
                 if args.allow_weak:
                     unverified.append(
                         "whether the sink keeps confirmed items, because --allow-weak skips checks"
@@ -149,6 +161,8 @@ def run(args: argparse.Namespace) -> int:
             return _forward(forwarder, args.once)
         except SinkRefused as error:
             output.report(f"{sink.name}: {error}")
+            if args.check and "--acked" in str(error):
+                output.report("to pass --acked, run the command without --check")
             return exit_codes.REFUSED
         except SinkUnavailable as error:
             output.report(f"{sink.name}: {error}")

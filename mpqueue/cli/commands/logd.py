@@ -138,7 +138,7 @@ def _ignore_sighup() -> Iterator[None]:
         yield
     finally:
         if before is not None:
-            signal.signal(signal.SIGHUP, before)
+            Interrupts.restore(signal.SIGHUP, before)
 
 
 def _line_formatter(args: argparse.Namespace) -> Callable[[mpqueue.Item], bytes]:

@@ -7,11 +7,19 @@ import signal
 import sys
 import time
 from types import FrameType
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from mpqueue._util.signals import DUPLICATE_WINDOW_S, keep_exit_statuses, not_ignored
 from mpqueue.cli.support import exit_codes
 from mpqueue.cli.support.watchdog import watchdog
+
+# The signals whose default action ends the process and that can be handled, apart from those that
+# report a hardware fault.
+_TERMINATING = signal.valid_signals() - {
+    *(signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH),
+    *(signal.SIGKILL, signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
+    *(signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV),
+}
 
 
 class SignalPipe:
@@ -65,8 +73,24 @@ class Interrupts:
         A subcommand calls this before it erases the record of a failure that its exit status
         reports. Its remaining work must be brief.
         """
-        if cls._current is not None:
-            cls._current.status_is_final = True
+        if (current := cls._current) is None:
+            return
+        current.status_is_final = True
+        if current._exiting:
+            watchdog.stop()  # It would later restore the default action of SIGALRM.
+            for number in _TERMINATING:
+                if signal.getsignal(number) is signal.SIG_DFL:
+                    signal.signal(number, signal.SIG_IGN)
+            if current.number:
+                watchdog.start()
+
+    @classmethod
+    def restore(cls, number: int, handler: Any) -> None:
+        """Restore a signal's handler, or ignore the signal if the exit status is final."""
+        current = cls._current
+        # The interpreter removes Python handlers during its shutdown, but leaves SIG_IGN in place.
+        ignore = current is not None and current._exiting and current.status_is_final
+        signal.signal(number, signal.SIG_IGN if ignore else handler)
 
     def __enter__(self) -> None:
         Interrupts._current = self
@@ -81,10 +105,8 @@ class Interrupts:
     def __exit__(self, *_: object) -> None:
         if self._ignored_children:
             signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-        # The interpreter removes Python handlers during its shutdown, but leaves SIG_IGN in place.
-        ignore = self._exiting and self.status_is_final
         for number, handler in self._previous.items():
-            signal.signal(number, signal.SIG_IGN if ignore else handler)
+            self.restore(number, handler)
         sys.unraisablehook = self._hook
         Interrupts._current = None
 

@@ -166,6 +166,8 @@ class World:
                 # Skipping is correct only on the first run, or for a sink that was never used.
                 first_run = not self.broker.removed and not any(self.broker.streams.values())
                 options["acked"] = self.answer or ("skip" if first_run else "resend")
+                if "--trust-backup" in str(error) and options["acked"] == "skip":
+                    options.update(acked=None, trust_backup=True)
                 forwarder = Forwarder(
                     self.queue, self.broker, on_warning=warnings.append, **options
                 )

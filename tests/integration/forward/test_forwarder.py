@@ -269,7 +269,7 @@ def test_restored_backup_sends_every_item_that_it_does_not_know_to_be_confirmed(
     with mpqueue.Queue(tmp_path / "monday") as restored:
         assert restored.uuid != q.uuid
         restored.put(b"4")
-        found = run(restored, sink, acked="skip")
+        found = run(restored, sink, trust_backup=True)
         assert (found.sent, found.skipped, found.resent) == (3, 0, 0)
         assert [record[1:3] for record in sink.streams[restored.uuid]] == [
             (b"2", {"once-id": names[0]}),

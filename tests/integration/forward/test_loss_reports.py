@@ -16,14 +16,14 @@ import pytest
 import mpqueue
 from brokers import Broker
 from conftest import OpenQueue
-from forward_rig import broker
+from forward_rig import ForwardOnce, broker, forward_once
 from mpqueue import metrics
 from mpqueue.cli import main
 from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.forward import Forwarder, SinkChanged, SinkRefused, SinkUnavailable, open_sink
 from test_forwarder import MemorySink, PerQueueSink, run
 
-__all__ = ["broker"]  # a fixture
+__all__ = ["broker", "forward_once"]  # fixtures
 
 
 def put_and_forward(q: mpqueue.Queue, sink: MemorySink) -> None:
@@ -97,8 +97,12 @@ import os, signal, sys
 from mpqueue.__main__ import main
 from mpqueue._core.forward_state import StateFile
 
-def terminate(*_, kill=os.kill, pid=os.getpid(), number=signal.SIGTERM):
-    kill(pid, number)
+NAMES = "TERM INT HUP QUIT ABRT USR1 USR2 ALRM XCPU PWR RTMIN".split()
+NUMBERS = [getattr(signal, "SIG" + name) for name in NAMES]
+
+def terminate(*_, kill=os.kill, pid=os.getpid(), numbers=NUMBERS):
+    for number in numbers:
+        kill(pid, number)
 
 class Last:
     __del__ = terminate  # This runs after the interpreter has removed its signal handlers.
@@ -115,7 +119,7 @@ sys.exit(status)
 
 
 @pytest.mark.parametrize("command", ["forward", "logd"])
-def test_sigterm_does_not_replace_the_status_of_a_reported_loss(
+def test_a_signal_does_not_replace_the_status_of_a_reported_loss(
     open_queue: OpenQueue, tmp_path: Path, command: str
 ) -> None:
     file = tmp_path / "out"
@@ -147,7 +151,10 @@ def test_a_backup_does_not_assume_that_the_original_lost_nothing(
     with mpqueue.Queue(tmp_path / "copy") as restored:
         with pytest.raises(SinkRefused, match="restored from a backup"):
             run(restored, sink)
-        found = run(restored, sink, acked=choice)
+        with pytest.raises(SinkRefused, match="--trust-backup"):
+            run(restored, sink, acked="skip")
+        options = {"acked": choice} if choice == "resend" else {"trust_backup": True}
+        found = run(restored, sink, **options)
         assert found.resent + found.lost == (100 if choice == "resend" else 0)
         assert found.lost_is_exact == (choice == "skip")
         again = run(restored, sink)
@@ -167,7 +174,7 @@ def test_restoring_a_backup_twice_over_a_queue_counts_only_real_losses(
         put_and_forward(q, sink)
         mpqueue.backup(spool, tmp_path / "copy")
     with restore() as q:
-        run(q, sink, acked="skip")
+        run(q, sink, trust_backup=True)
         put_and_forward(q, sink)
         failed = Forwarder(q, sink, on_warning=lambda text: None)
         if unreported:
@@ -179,34 +186,80 @@ def test_restoring_a_backup_twice_over_a_queue_counts_only_real_losses(
         mpqueue.backup(spool, tmp_path / "second")
         with mpqueue.Queue(tmp_path / "second") as second:
             for each in (q, second):
-                found = run(each, sink, acked="skip")
+                found = run(each, sink, trust_backup=True)
                 assert (found.resent, found.lost) == (0, failed.lost)
                 assert run(each, sink).lost == 0
 
 
-def test_a_check_through_another_address_saves_a_loss_but_does_not_clear_one(
-    open_queue: OpenQueue,
+def test_trusting_a_backup_does_not_answer_a_question_about_the_sink(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
 ) -> None:
-    def check(records: int) -> float:
-        alias = MemorySink()
-        alias.name, alias.records = "alias", sink.records[:records]
-        Forwarder(q, alias).check()
-        return metrics.read(q.path).values["forward_lag_items"]
-
-    q, sink = open_queue(), MemorySink()
-    q.put_many([b"1", b"2", b"3"])
-    run(q, sink)
-    assert [check(3), check(1), check(3)] == [0, 2, 2]
-    assert run(q, sink).resent == 0
-    assert sink.opened[-1].receipt < 0
-    assert metrics.read(q.path).values["forward_lag_items"] == 0
+    q, file, copy = open_queue(), tmp_path / "out", tmp_path / "copy"
+    q.put(b"1")
+    forward_once(f"file:{file}")
+    mpqueue.backup(q.path, copy)
+    file.write_bytes(b"")
+    assert "was emptied" in forward_once(f"file:{file}", "--trust-backup", path=copy, code=7)
+    assert "address has" in forward_once(f"file:{file}2", "--trust-backup", path=copy, code=7)
+    assert "--trust-backup" in forward_once(f"file:{file}", "--acked=skip", path=copy, code=7)
+    forward_once(f"file:{file}", "--acked=skip", "--trust-backup", path=copy)
 
 
-def test_a_check_of_a_sink_that_was_left_with_skip_saves_nothing(open_queue: OpenQueue) -> None:
+def test_the_count_after_an_interrupted_resend_of_a_backup_is_an_upper_bound(
+    open_queue: OpenQueue, tmp_path: Path
+) -> None:
+    q, sink = open_queue(segment_size=1 << 18), PerQueueSink()
+    put_and_forward(q, sink)
+    mpqueue.backup(q.path, tmp_path / "copy")
+    with mpqueue.Queue(tmp_path / "copy") as restored:
+        interrupt = mock.patch.object(Forwarder, "_missing", side_effect=KeyboardInterrupt)
+        with interrupt, pytest.raises(KeyboardInterrupt):
+            run(restored, sink, acked="resend")
+        found = run(restored, sink)
+        assert found.lost
+        assert (found.resent + found.lost, found.lost_is_exact) == (100, False)
+
+
+def test_a_check_of_a_restored_queue_reports_the_records_of_the_original(
+    broker: Broker, open_queue: OpenQueue, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q, copy = open_queue(), str(tmp_path / "copy")
+    q.put(b"1")
+    assert main(["forward", q.path, broker.url, "--once", "--create"]) == 0
+    mpqueue.backup(q.path, copy)
+    assert main(["forward", copy, broker.url, "--check"]) == 0
+    text = capfd.readouterr().err
+    assert f"last item sent is {q.stats().epoch}:1," in text
+    assert "unknown: whether the original queue found a loss" in text
+    assert main(["forward", copy, broker.url, "--once"]) == 7
+    assert main(["forward", copy, broker.url, "--check", "--name=other"]) == 7
+    assert "without --check" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("choice", ["resend", "skip"])
+def test_a_check_of_a_previous_sink_saves_nothing(open_queue: OpenQueue, choice: str) -> None:
     q, old, new = open_queue(), MemorySink(), MemorySink()
     new.name = "new"
     for sink in (old, new):
         q.put(b"item")
-        run(q, sink, acked="skip")
-    Forwarder(q, old).check()
-    assert metrics.read(q.path).values["forward_lag_items"] == 0
+        run(q, sink, acked=choice)
+    before = Path(q.path, "forward").read_bytes()
+    checker = Forwarder(q, old)
+    checker.check()
+    assert checker.missing == 1
+    unsafe = SinkRefused("the sink discards records")
+    unsafe._distrust = lambda receipt: receipt + 1
+    with mock.patch.object(old, "open", side_effect=unsafe), pytest.raises(SinkRefused):
+        checker.check()
+    assert Path(q.path, "forward").read_bytes() == before
+
+
+def test_a_new_sink_is_not_said_to_have_lost_records(open_queue: OpenQueue) -> None:
+    q, new, warnings = open_queue(segment_size=1 << 18), MemorySink(), []
+    put_and_forward(q, MemorySink())
+    new.name = "new"
+    Forwarder(q, new, acked="resend", on_warning=warnings.append).run(once=True)
+    choice, lost, resent = warnings
+    assert "--acked resend applies because the address has changed" in choice
+    assert "the sink lacks" in lost
+    assert "missing from the sink and sent again" in resent

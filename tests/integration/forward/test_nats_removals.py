@@ -139,7 +139,7 @@ def test_restart_after_a_purge_that_the_forwarder_saw_is_not_ambiguous(
         Forwarder(q, open_sink(nats.url)).run(heartbeat=lambda: next(steps)())
     else:
         purge()
-        forward_once(nats.url, *["--acked=skip"] * (seen == "by a backup"), path=path)
+        forward_once(nats.url, *["--trust-backup"] * (seen == "by a backup"), path=path)
     nats.kill()
     nats.start()
     assert "0 resent, 0 lost" in forward_once(nats.url, path=path)
@@ -248,7 +248,7 @@ def test_trimming_the_subject_of_the_original_is_not_a_loss_for_its_backup(
     nats.call(lambda js: js.purge_stream("mpq", keep=1))
     if before:  # The sink would raise its own doubts before this one.
         assert "restored from a backup" in forward_once(nats.url, path=tmp_path / "copy", code=7)
-    text = forward_once(nats.url, *["--acked=skip"] * len(before), path=tmp_path / "copy")
+    text = forward_once(nats.url, *["--trust-backup"] * len(before), path=tmp_path / "copy")
     assert "3 sent, 0 skipped, 0 resent, 0 lost" in text
     nats.call(lambda js: js.purge_stream("mpq"))
     assert "0 resent, 0 lost" in forward_once(nats.url, path=tmp_path / "copy")

@@ -734,7 +734,8 @@ def test_a_skip_lasts_if_the_original_of_a_backup_has_sent_more_items(
     forward_once(url)
     replace_message_table(client)
     forward_once(url, path=copy, code=7)
-    forward_once(url, "--acked", "skip", path=copy)
+    assert "may have been replaced" in forward_once(url, "--trust-backup", path=copy, code=7)
+    forward_once(url, "--acked", "skip", "--trust-backup", path=copy)
     assert "0 resent, 0 lost" in forward_once(url, path=copy)
 
 

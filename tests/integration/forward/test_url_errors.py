@@ -18,6 +18,8 @@ __all__ = ["forward_once"]  # a fixture
         ("postgresql://me:secret@[x/db", "IPv6"),
         ("postgresql://me:secret%@h/db", "%25"),
         ("postgresql://me:a@secret@h/db", "%40"),
+        ("postgresql://127.0.0.1:1?password=a@secret", "%40"),
+        ("postgresql://h?user=me&password=a@secret/b", "%40"),
         ("host=h password=secret", "not a URL"),
         ("secret@host:4222", "not a URL"),
         ("secret:x@host", "no sink has the scheme"),
