@@ -17,6 +17,9 @@ I4  F.mark has two checksummed slots, which batches use alternately. A batch wri
 I5  Entries are committed only if F still names the file after they were appended. Otherwise another
     program has rotated the file, and may already have read it to the end in order to compress it.
     Nothing can rule that out, so the entries are written again to the new F.
+I6  F.mark is verified before each batch, refresh and checkpoint. If it is not the file that this
+    writer last wrote, the state in memory is obsolete, and the caller must open F again. A restore
+    or a deletion thus has the same result whether or not the writer is running.
 
 Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
 renames F to F.1. N never exceeds `backups`, so the oldest file is overwritten at that limit. An
@@ -41,7 +44,8 @@ It can be found if it is still open, or if its name is that of F with a number o
 recognized by its inode, or by its first line if it is a copy, which may be compressed.
 
 If F was emptied in place and no copy is found, there is no way to check whether entries were lost.
-The caller then decides whether to reset P.
+If entries contain their positions, the caller decides whether to reset P. Otherwise all lines of F
+count as lost.
 """
 
 from __future__ import annotations
@@ -50,26 +54,33 @@ import contextlib
 import errno
 import fcntl
 import os
-import re
 import stat
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from importlib import import_module
 from typing import NamedTuple, Self
 
 from mpqueue import _native
+from mpqueue._sinks.line_files import (
+    CHUNK,
+    DECOMPRESSORS,
+    TAIL,
+    Position,
+    bytes_before,
+    hash_first_line,
+    hash_head,
+    last_position,
+    names_of,
+)
 from mpqueue._util import descriptors, sector_record
-from mpqueue._util.linux import boot_id
+from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
-Position = tuple[int, int]
+Rewind = Callable[[Position, int, bytes], Position]
 
 SLOT = sector_record.SIZE
-_TAIL = 64
-_CHUNK = 1 << 16
-_DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
 _LOCK_WAIT_S = 5.0
@@ -82,7 +93,7 @@ class Checkpoint(NamedTuple):
     queue: str
     epoch: int
     seq: int
-    inode: int
+    inode: int  # 0 if the file was emptied and the caller has postponed its decision.
     size: int
     tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool
@@ -95,6 +106,7 @@ class Checkpoint(NamedTuple):
     # loses all its entries, writing resumes from this position.
     start_epoch: int = 0
     start_seq: int = 0
+    generation: int = 0  # The generation of the inode, or 0 if it is unknown.
 
 
 class RotatingFile:
@@ -110,7 +122,7 @@ class RotatingFile:
         backups: int | None = None,
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
-        rewind: Callable[[Position, int], Position] | None = None,
+        rewind: Rewind | None = None,
         resume: Callable[[str, Position], Position] | None = None,
         on_emptied: Callable[[], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
@@ -130,12 +142,13 @@ class RotatingFile:
             position_of: Returns the position in a line, or None if the line is not a complete
                 entry. It is needed to detect that the file was replaced by an older copy.
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
-                the last position and a number of lost lines, and returns the new position.
+                the last position, a number of lost lines and the last bytes that remain, and
+                returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             on_emptied: Is called if the file was emptied in place and no copy of it is found. It
                 returns whether to treat all entries as lost, or raises to postpone the decision.
-                By default, the entries count as rotated, with a warning.
+                It is used only with `position_of`.
             on_warning: Receives warnings for the operator.
 
         Raises:
@@ -161,8 +174,10 @@ class RotatingFile:
         # compares them with its entries to avoid duplicates.
         self._resuming = False
         self._turn = 0
+        self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
+        self._undecided = False  # See Checkpoint.inode.
         self._file: descriptors.Descriptor | None = None
-        self._inode = self._size = 0
+        self._inode = self._generation = self._size = 0
         self._tail = b""
         refuse_queue_file(self.path)
         self._attach()
@@ -176,6 +191,7 @@ class RotatingFile:
         except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
             raise OSError(error.errno, error.strerror, self.path) from error
         self._sidecar = descriptors.Descriptor(fd, self.path + ".mark")
+        self._written = None
         try:
             self._lock()
             self._recover()
@@ -218,9 +234,30 @@ class RotatingFile:
         `position` moves back if the file has lost its last entries, and `position_of` or `rewind`
         was given. Nothing happens if the file is missing, its descriptors were closed, or an
         interrupted batch is still to be resumed.
+
+        Raises:
+            OSError: The file is `stale` (ESTALE), and its directory exists.
         """
+        if os.path.isdir(os.path.dirname(self.path)):
+            self._require_checkpoint()
         if not self._resuming and not self._lost and os.path.exists(self.path):
             self._follow()
+
+    @property
+    def stale(self) -> bool:
+        """Whether another program has changed, replaced or deleted the checkpoint file (I6)."""
+        if self._written is None or self._lost:
+            return False
+        fd, (offset, slot) = self._sidecar.fileno(), self._written
+        named = descriptors.stat_first(f"{self.path}.mark")
+        if named is None or not os.path.samestat(named, os.fstat(fd)):
+            return True
+        return os.pread(fd, len(slot), offset) != slot
+
+    def _require_checkpoint(self) -> None:
+        if self.stale:
+            text = "another program has replaced or deleted the offset file"
+            raise OSError(errno.ESTALE, text, f"{self.path}.mark")
 
     @property
     def _lost(self) -> bool:
@@ -230,7 +267,7 @@ class RotatingFile:
         """Append entries in position order. The caller may ack their items on return.
 
         An entry is never split across files. After an OSError, the caller can retry the entries
-        for which `contains()` is false.
+        for which `contains()` is false. If the file is `stale`, it must be opened again first.
         """
         if self._lost:
             # The application closed these descriptors, typically by daemonizing, which released the
@@ -239,6 +276,7 @@ class RotatingFile:
             self._resuming = False
             self._attach()
         self._sidecar.fileno()  # Raises if the file is closed.
+        self._require_checkpoint()
         if self._resuming:
             entries = self._resume(deque(entries))
             if not entries:
@@ -356,11 +394,11 @@ class RotatingFile:
 
     def _commit(self, data: bytes, last: Position) -> None:
         self._size += len(data)
-        self._tail = (self._tail + data[-_TAIL:])[-_TAIL:]
+        self._tail = (self._tail + data[-TAIL:])[-TAIL:]
         self._position = last
         if self._size == len(data):
             # Hash `data` instead of reading the file, which log rotation may already have emptied.
-            self._head = _hash_first_line(data)
+            self._head = hash_first_line(data)
         if self._rewind is not None and (self._lines or self._size == len(data)):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
@@ -427,12 +465,13 @@ class RotatingFile:
         self._file = descriptors.Descriptor(fd, self.path)
         found = os.fstat(fd)
         same_inode, self._inode = self._inode == found.st_ino, found.st_ino
+        self._generation = inode_generation(fd)
         self._adopt(found.st_size, same_inode)
         self._flush_directory()
 
     def _check_previous_file(self) -> None:
         """Move `position` back if the open file lost its last entries before it was rotated."""
-        if self._inode and _bytes_before(self._fd, self._size) == self._tail:
+        if self._inode and bytes_before(self._fd, self._size) == self._tail:
             return
         if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
             self._check_end(self._fd)
@@ -441,23 +480,37 @@ class RotatingFile:
         """Look for a rotated copy of the file, and move `position` back if the copy lacks entries.
 
         This covers rotation by copying, such as logrotate's copytruncate. If the file was emptied
-        and no copy is found, warn or let `on_emptied` decide.
+        and no copy is found, rewind all its lines or let `on_emptied` decide.
         """
+        undecided, self._undecided = self._undecided, False
         if not self._head or (self._file is not None and self._is_original(self._file)):
             return
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
-            if any(map(self._check_copy, self._names())):
+            if any(map(self._check_copy, names_of(self.path))):
                 return
-        detects_loss = self._position_of is not None or self._rewind is not None
-        if not detects_loss or self.position is None or not self._is_current_file():
+        if self.position is None or not (undecided or self._was_emptied()):
             return
-        if self._on_emptied is None:
+        if self._rewind is not None:
             self._warn(
-                f"{self.path}: the file was emptied and no readable copy is next to it, so its "
-                "last lines may be lost; rotate the file by renaming it"
+                f"{self.path}: the file was emptied and no readable copy is next to it, so all its "
+                "lines count as missing; rotate the file by renaming it"
             )
-        elif self._on_emptied():
-            self._position = (0, 0)
+            self._compare_lines(0, self._head, b"", self._rewind)
+        elif self._on_emptied is not None:
+            # Save the open question first, because a later rotation would remove the evidence.
+            self._inode, inode, self._undecided = 0, self._inode, True
+            self._write_checkpoint()
+            if self._on_emptied():
+                self._position = (0, 0)
+            self._inode, self._undecided = inode, False
+
+    def _was_emptied(self) -> bool:
+        """Return whether the open file, if it lacks its first line, was emptied and not rotated."""
+        if self._file is None or self._file.closed:
+            return False
+        # A rotated file that is not empty may be an unrelated one that has reused the inode.
+        found = os.fstat(self._fd)
+        return self._is_current_file() or (found.st_nlink > 0 and not found.st_size)
 
     def _is_current_file(self) -> bool:
         """Return whether `path` still names the open file."""
@@ -478,8 +531,8 @@ class RotatingFile:
         with descriptors.closing(fd):
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 return False
-            if _hash_head(fd) != self._head:
-                module = _DECOMPRESSORS.get(os.path.splitext(name)[1])
+            if hash_head(fd) != self._head:
+                module = DECOMPRESSORS.get(os.path.splitext(name)[1])
                 if module is None or not self._check_compressed(fd, module):
                     return False
             elif name != self.path:  # _adopt() checks the current file.
@@ -491,21 +544,22 @@ class RotatingFile:
 
     def _check_compressed(self, fd: int, module: str) -> bool:
         """Implement `_check_copy()` for a file that `module` can decompress."""
-        lines, last = 0, None
+        lines, last, ending = 0, None, b""
         try:
             with open(fd, "rb", closefd=False) as raw, import_module(module).open(raw) as file:
-                if _hash_first_line(file.read(_TAIL)) != self._head:
+                if hash_first_line(file.read(TAIL)) != self._head:
                     return False
                 file.seek(0)
-                while chunk := file.read(_CHUNK) + file.readline():
+                while chunk := file.read(CHUNK) + file.readline():
                     lines += chunk.count(b"\n")
+                    ending = (ending + chunk)[-CHUNK:]
                     if self._position_of is not None:
                         found = map(self._position_of, reversed(chunk.splitlines()))
                         last = next(filter(None, found), last)
         except Exception:  # Each module has its own exceptions for an incomplete or corrupt file.
             return False
         if self._rewind is not None:
-            self._compare_lines(lines, self._head, self._rewind)
+            self._compare_lines(lines, self._head, ending, self._rewind)
         if self._position_of is not None:
             self._position = min(self._position, last or self._start)
         return True
@@ -514,32 +568,32 @@ class RotatingFile:
         """Return whether an open file has not been deleted and still starts with the same line."""
         if file.closed or not os.fstat(file.fileno()).st_nlink:
             return False
-        return _hash_head(file.fileno()) == self._head
+        return hash_head(file.fileno()) == self._head
 
     def _check_end(self, fd: int) -> None:
         """Move `position` back if a rotated file lacks the last entries."""
         size = os.fstat(fd).st_size
-        if self._rewind is not None and _hash_head(fd) == self._head:
+        if self._rewind is not None and hash_head(fd) == self._head:
             self._count_lines(fd, size, False, self._rewind)
-        self._move_back_to_last_entry(fd, size, _hash_head(fd) == self._head)
+        self._move_back_to_last_entry(fd, size, hash_head(fd) == self._head)
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
 
         If the file has lost its last entries, move `position` back.
         """
-        is_copy = size > 0 and _hash_head(self._fd) == self._head
+        is_copy = size > 0 and hash_head(self._fd) == self._head
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
         self._size = size
-        self._tail = _bytes_before(self._fd, size)
+        self._tail = bytes_before(self._fd, size)
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
             self._size += 1
             if self._rewind is not None:
                 self._lines += 1
-            self._tail = (self._tail + b"\n")[-_TAIL:]
-        self._head = _hash_head(self._fd) if size else 0
+            self._tail = (self._tail + b"\n")[-TAIL:]
+        self._head = hash_head(self._fd) if size else 0
         self._flush(self._fd)
         found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):
@@ -554,26 +608,22 @@ class RotatingFile:
         """
         if self._position_of is None or self.position is None:
             return False
-        last = _last_position(fd, size, self._position_of)
+        last = last_position(fd, size, self._position_of)
         self._position = min(self._position, last or (self._start if is_copy else self._position))
         return last is not None
 
-    def _count_lines(
-        self, fd: int, size: int, same_inode: bool, rewind: Callable[[Position, int], Position]
-    ) -> None:
+    def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> None:
         """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
-        intact = same_inode and self._lines and _bytes_before(fd, self._size) == self._tail
+        intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
-        for at in range(start, size, _CHUNK):
-            lines += os.pread(fd, min(_CHUNK, size - at), at).count(b"\n")
-        self._compare_lines(lines, _hash_head(fd), rewind)
+        for at in range(start, size, CHUNK):
+            lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
+        self._compare_lines(lines, hash_head(fd), bytes_before(fd, size, CHUNK), rewind)
 
-    def _compare_lines(
-        self, lines: int, head: int, rewind: Callable[[Position, int], Position]
-    ) -> None:
+    def _compare_lines(self, lines: int, head: int, ending: bytes, rewind: Rewind) -> None:
         if head == self._head and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-            self._position = rewind(self._position, lost)
+            self._position = rewind(self._position, lost, ending)
         self._lines, self._head = lines, head
 
     # ---- The checkpoint file
@@ -599,7 +649,7 @@ class RotatingFile:
         elif queue == self._queue:
             self._position = position
         if saved is not None:
-            self._turn = saved.turn
+            self._turn, self._undecided = saved.turn, not saved.inode
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
             self._head, self._start = saved.head, (saved.start_epoch, saved.start_seq)
@@ -610,7 +660,7 @@ class RotatingFile:
         if not self._resuming:
             self._open()
         if saved is None and self._position_of is not None:
-            self._position = _last_position(self._fd, self._size, self._position_of) or (0, 0)
+            self._position = last_position(self._fd, self._size, self._position_of) or (0, 0)
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
         self._write_both_slots()
@@ -630,8 +680,12 @@ class RotatingFile:
         if path is None:
             return
         fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        self._generation = inode_generation(fd)
+        if saved.generation and self._generation not in (0, saved.generation):
+            os.close(fd)  # The file was deleted, and a new one has reused its inode number.
+            return
         self._file = descriptors.Descriptor(fd, path)
-        self._inode, self._size, self._tail = saved.inode, saved.size, _bytes_before(fd, saved.size)
+        self._inode, self._size, self._tail = saved.inode, saved.size, bytes_before(fd, saved.size)
         size = os.fstat(fd).st_size
         rebooted = saved.boot != self._boot
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
@@ -645,24 +699,9 @@ class RotatingFile:
                 # is not flushed, so a power cut may have undone it.
                 self._resuming = saved.appending or rebooted
 
-    def _names(self) -> list[str]:
-        """Return the paths of the current file and the rotated files, newest first."""
-        directory, base = os.path.split(self.path)
-        stem, extension = map(re.escape, os.path.splitext(base))
-        # For example, app.log.1, app.log-20260101.gz or app.1.log.
-        rotated = re.compile(rf"{stem}({extension}[._-]\d[\d._-]*|[._-]\d[\d._-]*{extension})")
-        found = []
-        for name in os.listdir(directory):
-            plain, suffix = os.path.splitext(name)
-            if rotated.fullmatch(plain if suffix in _DECOMPRESSORS else name):
-                path = os.path.join(directory, name)
-                with contextlib.suppress(FileNotFoundError):
-                    found.append((-os.lstat(path).st_mtime_ns, len(path), path))
-        return [self.path, *(path for _, _, path in sorted(found))]
-
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode, or None."""
-        for name in self._names():
+        for name in names_of(self.path):
             with contextlib.suppress(FileNotFoundError):
                 if os.stat(name).st_ino == inode:
                     return name
@@ -698,10 +737,13 @@ class RotatingFile:
             head=self._head,
             start_epoch=self._start[0],
             start_seq=self._start[1],
+            generation=self._generation,
         )
+        offset, slot = SLOT * (saved.turn % 2), sector_record.pack(saved._asdict())
+        self._require_checkpoint()
         try:
-            fd = self._sidecar.fileno()
-            os.pwrite(fd, sector_record.pack(saved._asdict()), SLOT * (saved.turn % 2))
+            fd, self._written = self._sidecar.fileno(), None  # A failed write may be torn.
+            self._written = offset, slot[: os.pwrite(fd, slot, offset)]
             if not intent:
                 self._flush(fd)
                 self._turn = saved.turn
@@ -719,49 +761,6 @@ def _is_corrupt_checkpoint(data: bytes) -> bool:
     start = b'{"turn"'
     torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
     return torn or len(data) == 2 * SLOT
-
-
-def _bytes_before(fd: int, size: int) -> bytes:
-    start = max(0, size - _TAIL)
-    return os.pread(fd, size - start, start)
-
-
-def _hash_head(fd: int) -> int:
-    return _hash_first_line(os.pread(fd, _TAIL, 0))
-
-
-def _hash_first_line(data: bytes) -> int:
-    line, newline, _ = data[:_TAIL].partition(b"\n")
-    return _native.xxh64(line + newline)
-
-
-def _lines_backward(fd: int, size: int) -> Iterator[bytes]:
-    """Yield the lines in the first `size` bytes of a file, beginning with the last one."""
-    parts: list[bytes] = []  # The parts of the current line, in reverse order.
-    for end in range(size, 0, -_CHUNK):
-        start = max(0, end - _CHUNK)
-        first, *others = os.pread(fd, end - start, start).split(b"\n")
-        for line in reversed(others):
-            yield b"".join([line, *reversed(parts)])
-            parts = []
-        parts.append(first)
-    yield b"".join(reversed(parts))
-
-
-def _last_position(
-    fd: int, size: int, position_of: Callable[[bytes], Position | None]
-) -> Position | None:
-    return next(filter(None, map(position_of, _lines_backward(fd, size))), None)
-
-
-def has_entries(path: str, position_of: Callable[[bytes], Position | None]) -> bool:
-    """Return whether the file exists and has a line for which `position_of` returns a position."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return False
-    with descriptors.closing(fd):
-        return _last_position(fd, os.fstat(fd).st_size, position_of) is not None
 
 
 def source_uuid(path: str | os.PathLike[str]) -> str | None:

@@ -76,6 +76,15 @@ def filesystem(path: Path) -> str:
     return kind
 
 
+def inode_generation(descriptor: int) -> int:
+    """Return the number that distinguishes files with the same inode number, or 0 if unknown."""
+    fs_ioc_getversion = 0x80007601 | struct.calcsize("l") << 16
+    try:
+        return int(struct.unpack_from("I", fcntl.ioctl(descriptor, fs_ioc_getversion, bytes(8)))[0])
+    except OSError:
+        return 0
+
+
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(f"/proc/self/fd/{descriptor}")

@@ -13,7 +13,8 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.rotating_file import RotatingFile, has_entries, source_uuid
+from mpqueue._sinks.line_files import has_entries
+from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
 from mpqueue._util import linux
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in

@@ -7,18 +7,22 @@ stopping the log.
 
 The log file has a checkpoint, which stores the position of the last record that was written.
 
-I1  The ledger lists only records that were written to the current log. If the checkpoint's position
-    does not match the ledger, the ledger is cleared, and every queued item is written. There is one
-    exception. If the checkpoint belongs to the same log but has no position, that log has lost
-    every record. The ledger is then kept, because it shows which records those are.
+I1  The ledger lists only records that were written to the current log. It is kept if the position
+    in the checkpoint is in the ledger, or if the log has the same path and queue as before and that
+    position is not above the confirmed one. The records after the position are then missing.
+    Otherwise this is another log, so the ledger is cleared, and every queued item is written.
 I2  If the file has lost its last N lines, the last N records in the ledger are treated as missing.
     The forwarder writes them again, or counts them as lost if it cannot. If these records have
-    fewer than N lines in total, the remaining lines are counted as lost.
+    fewer than N lines in total, the remaining lines are counted as lost. If the file still ends
+    with the last record, the missing lines cannot be identified, and all N are counted as lost.
+I3  If the checkpoint is gone but the path is the same, the log has lost every record, unless the
+    file or a rotated one still has data.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from operator import attrgetter, itemgetter
@@ -31,8 +35,9 @@ from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
+from mpqueue._sinks.line_files import CHUNK, has_data
 from mpqueue._sinks.offsets import Offsets
-from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError
 from mpqueue.forward import history
@@ -54,17 +59,21 @@ class LogFile:
     def __init__(self, path: str, uuid: str, **options: Any) -> None:
         """Prepare to open the file. `options` are passed to `RotatingFile`."""
         self.name = path
+        self.address = os.path.realpath(path)  # A symbolic link can be pointed at another log.
         self._uuid = uuid
         self._options = options
         self._file: RotatingFile | None = None
 
-    def attach(
-        self, resume: Callable[[str, Offset], Offset], rewind: Callable[[Offset, int], Offset]
-    ) -> None:
+    @property
+    def stale(self) -> bool:
+        """Whether the file must be attached again, because another program changed its mark."""
+        return self._file is not None and self._file.stale
+
+    def attach(self, resume: Callable[[str, Offset], Offset], rewind: Rewind) -> None:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
         self._file = RotatingFile(
-            self.name, self._uuid, resume=resume, rewind=rewind, **self._options
+            self.address, self._uuid, resume=resume, rewind=rewind, **self._options
         )
 
     def open(self, source: Source) -> None:
@@ -73,7 +82,12 @@ class LogFile:
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         assert self._file is not None
-        self._file.refresh()
+        try:
+            self._file.refresh()
+        except OSError as error:
+            if error.errno == errno.ESTALE and self.stale:
+                raise SinkChanged(error.strerror) from error
+            raise
         return self._file.position
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -86,7 +100,7 @@ class LogFile:
         try:
             self._file.write(entries)
         except OSError as error:
-            if error.errno == errno.ESTALE and self._file.position != before:
+            if error.errno == errno.ESTALE and (self.stale or self._file.position != before):
                 raise SinkChanged(error.strerror) from error
             raise
         return len(entries)
@@ -138,6 +152,7 @@ class LogWriter(Forwarder):
         self._line = line
         self._records = _Lines(self._offsets, line)
         self._start_over = False
+        self._reached = True  # Also retry if the file changes during the first connection.
 
     def run(self, **options: Any) -> None:
         """Run the forwarder, and start over with an empty ledger if it refuses the file."""
@@ -171,6 +186,11 @@ class LogWriter(Forwarder):
         self._file.attach(self._resume, self._rewind)
         return reconciler
 
+    def _connect(self, reconciler: Reconciler, file: StateFile) -> None:
+        if self._file.stale:
+            self._file.attach(self._resume, self._rewind)
+        super()._connect(reconciler, file)
+
     def _resume(self, uuid: str, last: Offset) -> Offset:
         """Return the offset after which to resume writing, or (0, 0) to start over (I1).
 
@@ -180,17 +200,24 @@ class LogWriter(Forwarder):
         address, origin = address_of(self._file), self._offsets.first_epoch
         if file.state.origin < origin:  # The original queue may not have written these records.
             file.apply(Change(ledger.confirmed, ledger.end))
+        same_path = file.state.sink == address and ledger.confirmed > 0
+        if same_path and not uuid:  # I3
+            if not has_data(self._file.address):
+                self._warn(f"{self._file.name}: the log and its offset file have disappeared")
+                uuid = self._queue.uuid
+            elif file.state.receipt >= 0:  # Otherwise _clear_ledger() counts the known loss.
+                self._warn(
+                    f"{self._file.name}: the offset file is missing or corrupt, so the log cannot "
+                    "be checked for lost lines"
+                )
+                uuid, position = self._queue.uuid, ledger.confirmed
         recorded = ledger.kind_at(position) is not None
-        inherited = any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
-        same_log = file.state.sink == address and (inherited or uuid == self._queue.uuid)
-        if uuid == self._queue.uuid:
-            # The position also matches if it directly precedes a record in the ledger. That happens
-            # if the file has lost all of the ledger's records.
-            rewound = file.state.sink == address and ledger.kind_at(position + 1) is not None
-            explained = recorded or rewound
+        own = uuid == self._queue.uuid
+        related = own or any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
+        if position <= ledger.confirmed:
+            explained = related and (recorded or same_path)
         else:
-            explained = inherited and recorded and position <= ledger.confirmed
-        explained |= same_log and position == 0 < ledger.confirmed
+            explained = own and recorded
         if not explained:
             rejected = file.state.rejected
             self._clear_ledger()
@@ -199,7 +226,7 @@ class LogWriter(Forwarder):
         # would otherwise treat the file as a different sink.
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
-        return last if explained else (0, 0)
+        return offset_of(position) if explained else (0, 0)
 
     def _clear_ledger(self) -> None:
         file = self._state
@@ -210,21 +237,32 @@ class LogWriter(Forwarder):
         file.clear()
         self._count_as_lost(lost)
 
-    def _rewind(self, last: Offset, lines: int) -> Offset:
-        """Return the position of a file that has lost its last `lines` lines (I2)."""
+    def _rewind(self, last: Offset, lines: int, ending: bytes) -> Offset:
+        """Return the position of a file that lacks `lines` lines and ends with `ending` (I2)."""
         file, end = self._state, position_of(last)
         # Each record has at least one line, so no more than `lines` records were lost.
         start = file.ledger.rewind(end, lines)
+
+        def is_at_end(record: Record) -> bool:
+            return (b"\n" + ending).endswith((b"\n" + record.body)[-CHUNK:])
+
+        # If an earlier record has the same text as the last one, the file may have been cut there.
+        final, earlier = self._stored(end - 1, end), self._stored(start - 1, end - 1)
+        if any(map(is_at_end, final)) and not any(map(is_at_end, earlier)):
+            start = end
         unexplained = lines - self._count_records(start, end)
         if unexplained > 0:
-            removed = Ledger(end)
-            removed.spans, removed.sink = file.ledger.spans, start
-            records = history.missing_records(self._queue, removed, file.state.offered_time)
-            unexplained -= sum(each.body.count(b"\n") - 1 for each in self._format(records))
+            unexplained -= sum(each.body.count(b"\n") - 1 for each in self._stored(start, end))
         if start < file.ledger.confirmed:
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
         return offset_of(start)
+
+    def _stored(self, after: Position, until: Position) -> Iterable[Record]:
+        """Return the formatted records in (after, until] that the queue still stores."""
+        file, part = self._state, Ledger(until)
+        part.spans, part.sink = file.ledger.spans, after
+        return self._format(history.missing_records(self._queue, part, file.state.offered_time))
 
     def _count_records(self, after: Position, until: Position) -> int:
         return sum(span.records for span in self._state.ledger.between(after, until))

@@ -1,0 +1,185 @@
+"""logd and the file sink rewrite or count the records that another program has removed."""
+
+from __future__ import annotations
+
+import gzip
+import itertools
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue.cli import main
+from mpqueue.cli.support import exit_codes
+from mpqueue.forward import Forwarder, forwarder, open_sink
+from mpqueue.forward.log_writer import LogFile, LogWriter
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    (tmp_path / "logs").mkdir()
+    return tmp_path / "logs" / "out"
+
+
+def _write(spool: Path, out: Path, bodies: str, command: str = "logd") -> int:
+    """Put one item for each character, run the command and return its exit status."""
+    with mpqueue.Queue(spool) as q:
+        q.put_many([body.encode() for body in bodies])
+    if command == "logd":
+        return main(["logd", str(spool), "--file", str(out), "--raw", "--until-empty"])
+    return main(["forward", str(spool), f"file:{out}", "--once"])
+
+
+def _text(out: Path) -> str:
+    lines = out.read_text().splitlines()
+    return "".join(json.loads(line)["body"] if line[0] == "{" else line for line in lines)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("command", ["logd", "forward"])
+@pytest.mark.parametrize("when", ["stopped", "idle", "busy", "sealed"])
+@pytest.mark.parametrize("how", ["overwritten", "replaced", "wiped"])
+def test_a_restored_or_wiped_directory_is_rewritten(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, command: str, when: str, how: str
+) -> None:
+    def damage() -> None:
+        if how != "overwritten":
+            shutil.rmtree(out.parent)
+            out.parent.mkdir()
+        if how != "wiped":
+            shutil.copytree(old, out.parent, dirs_exist_ok=True)
+
+    def between() -> None:
+        step = next(steps)
+        if step == 0 and when != "stopped":
+            damage()
+        if step == (1 if when == "idle" else 0):
+            assert when != "idle" or out.exists()
+            q.put_many([] if when == "sealed" else [b"4"])
+            q.seal()
+
+    monkeypatch.setattr(forwarder, "_IDLE_CHECK_S", 0)
+    _write(spool, out, "01", command)
+    out.rename(f"{out}.1")  # The copy of the current file is empty, so only the mark is older.
+    _write(spool, out, "", command)
+    old, steps = shutil.copytree(out.parent, spool.parent / "old"), itertools.count()
+    _write(spool, out, "23", command)
+    out.rename(f"{out}.2")
+    _write(spool, out, "", command)
+    if when == "stopped":
+        damage()
+    with mpqueue.Queue(spool) as q:
+        if command == "logd":
+            file = LogFile(str(out), q.uuid, synced=False)
+            running: Forwarder = LogWriter(q, file, lambda item: item.value + b"\n")
+        else:
+            running = Forwarder(q, open_sink(f"file:{out}"))
+        running.run(heartbeat=between)
+    expected = "01" * (how == "wiped") + "23" + "4" * (when != "sealed")
+    assert (_text(out), running.lost, running.missing) == (expected, 0, 0)
+
+
+def test_a_mark_that_is_restored_during_a_batch_is_not_overwritten(
+    out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mark = Path(f"{out}.mark")
+    with RotatingFile(out, "queue", synced=False) as file:
+        older = mark.read_bytes()
+        file.write([((1, 1), b"1\n")])
+        monkeypatch.setattr(file, "_write_all", lambda data: mark.write_bytes(older))
+        with pytest.raises(OSError, match="replaced or deleted"):
+            file.write([((1, 2), b"2\n")])
+    assert mark.read_bytes() == older
+
+
+def test_a_mark_may_point_at_a_record_that_was_counted_as_lost(spool: Path, out: Path) -> None:
+    _write(spool, out, "012")
+    old = shutil.copytree(out.parent, spool.parent / "old")
+    _write(spool, out, "3")
+    (spool / "control").unlink()  # Without `retain`, recovery deletes the acked items.
+    os.truncate(out, 2)
+    assert _write(spool, out, "45") == exit_codes.CORRUPT
+    shutil.copytree(old, out.parent, dirs_exist_ok=True)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "01245")
+
+
+@pytest.mark.parametrize("then", ["renamed", "refused and renamed", "refused and deleted"])
+def test_rotation_does_not_hide_that_a_file_was_emptied(spool: Path, out: Path, then: str) -> None:
+    _write(spool, out, "01", "forward")
+    os.truncate(out, 0)
+    if "refused" in then:
+        assert _write(spool, out, "2", "forward") == exit_codes.REFUSED
+    out.rename(f"{out}.1")
+    out.touch()
+    if "deleted" in then:
+        os.unlink(f"{out}.1")
+    for _ in range(2):
+        assert _write(spool, out, "", "forward") == exit_codes.REFUSED
+    assert main(["forward", str(spool), f"file:{out}", "--once", "--acked", "resend"]) == 0
+    assert (_write(spool, out, "", "forward"), _text(out)[:2]) == (exit_codes.OK, "01")
+
+
+@pytest.mark.parametrize("stored", [True, False])
+def test_logd_rewrites_or_counts_only_the_emptied_file(
+    spool: Path, out: Path, stored: bool
+) -> None:
+    _write(spool, out, "01")
+    out.rename(f"{out}.1")
+    _write(spool, out, "23")
+    os.truncate(out, 0)
+    if not stored:
+        (spool / "control").unlink()
+    expected = (exit_codes.OK, "234") if stored else (exit_codes.CORRUPT, "4")
+    assert (_write(spool, out, "4"), _text(out)) == expected
+    assert _write(spool, out, "") == exit_codes.OK
+
+
+def test_lines_removed_from_the_middle_are_counted(spool: Path, out: Path) -> None:
+    _write(spool, out, "01234")
+    out.write_text("0\n3\n4\n")
+    assert (_write(spool, out, "5"), _text(out)) == (exit_codes.CORRUPT, "0345")
+    assert _write(spool, out, "") == exit_codes.OK
+
+
+def test_a_log_that_was_cut_after_a_repeated_line_is_rewritten(spool: Path, out: Path) -> None:
+    _write(spool, out, "0121")
+    os.truncate(out, 4)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "0121")
+
+
+def test_a_new_log_that_reuses_the_inode_number_was_not_emptied(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generation = "mpqueue._sinks.rotating_file.inode_generation"
+    monkeypatch.setattr(generation, lambda fd: 1)
+    _write(spool, out, "01")
+    os.truncate(out, 0)
+    monkeypatch.setattr(generation, lambda fd: 2)
+    assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "2")
+
+
+@pytest.mark.parametrize("how", ["compressed", "deleted", "copied", "mark rotated", "relinked"])
+def test_ordinary_rotation_repeats_and_loses_nothing(spool: Path, out: Path, how: str) -> None:
+    link, rotated = spool.parent / "link", Path(f"{out}.1")
+    link.symlink_to(out)
+    _write(spool, link, "01")
+    if how == "relinked":
+        link.unlink()
+        link.symlink_to(out.with_name("new"))
+    elif how == "copied":
+        shutil.copy(out, rotated)
+        os.truncate(out, 0)
+    else:
+        out.rename(rotated)
+        out.touch()
+    if how == "compressed":
+        Path(f"{rotated}.gz").write_bytes(gzip.compress(rotated.read_bytes()))
+    if how in ("compressed", "deleted"):
+        rotated.unlink()
+    if how == "mark rotated":
+        os.rename(f"{out}.mark", f"{out}.mark.1")
+    assert (_write(spool, link, "2"), _text(link)) == (exit_codes.OK, "2")
