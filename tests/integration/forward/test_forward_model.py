@@ -663,7 +663,8 @@ class LogWorld(World):
         except Killed:
             self.state_file.write_bytes(self.at_kill)
         # A copy's ledger cannot identify lost lines if the original wrote to the file last.
-        assert self.copied or not writer.lost
+        # No ledger can identify a torn line that is lost later.
+        assert self.copied or not writer.lost or not self.exact
         self.lost += writer.lost
 
     def shorten(self, size: int, replace: bool) -> None:
@@ -678,7 +679,15 @@ class LogWorld(World):
     def rotate(self) -> None:
         self.write()
         self.consumed.update(self.lines())
+        self.log.rename(self.directory / "moved")
+
+    def empty(self, with_mark: bool) -> None:
+        """Remove all lines without leaving a copy."""
+        self.write()
         self.log.write_bytes(b"")
+        if with_mark and not self.copied:  # The ledger of a copy does not list the earlier lines.
+            for path in self.directory.glob("log*"):
+                path.unlink()
 
     def copy_and_truncate(self) -> None:
         """Rotate to a compressed copy that lacks the lines written during the rotation."""
@@ -717,6 +726,7 @@ LOG_EVENT = st.one_of(
     event("shorten", st.sampled_from([0, 4, 9, 27]), st.booleans()),
     event("use_copy", st.sampled_from([13, 27, 90]), st.integers(0, 3)),
     event("rotate"),
+    event("empty", st.booleans()),
     event("copy_and_truncate"),
     event("reboot"),
 )
