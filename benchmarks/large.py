@@ -136,7 +136,7 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
     frame, photo = os.urandom(FRAME), os.urandom(100_000)
     title = "Items of 6 MB, 1 producer -> 1 consumer"
     ours = _Mpqueue("none", value=frame), _HashAndCopy(frame)
-    yield _compare(options, title, 200, systems.FasterFifo(value=frame), *ours)
+    yield _compare(options, title, 600, systems.FasterFifo(value=frame), *ours)
     for label, body, items in ("100 KB", photo, 1000), ("6 MB", frame, 30):
         title = f"Durable puts of {label}"
         yield _compare(options, title, items, _HashAndWrite(body), _Mpqueue("group", value=body))

@@ -1,9 +1,9 @@
 """Measure QueueHandler under the default policy, and QueueListener, each by itself.
 
-Every log call of the first comparison waits for the disk. Its "sleep only" row uses no queue: the
-handler encodes the record and sleeps for the time of one log call, as if the disk could serve every
-thread at once. It shows how far the GIL lets a handler scale. The comparison is repeated on a loop
-device, whose flushes are slower.
+Every log call of the first comparison waits for the disk. Its "file only" rows use no queue: the
+handler encodes the record, and a fixed number of threads share one write and one flush. They show
+how far the GIL and the disk let any handler scale. The comparison is repeated on a loop device,
+whose flushes are slower.
 
 In the second comparison, each listener writes a backlog to a FileHandler. The standard listener's
 records are already pickled and wait in a multiprocessing.Queue, which another process keeps full.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import logging.handlers
+import os
 import pickle
 import threading
 import time
@@ -61,15 +62,42 @@ def _log(path: Path, threads: int, seconds: float) -> float:
     return rate
 
 
-class _SleepingHandler(logging.Handler):
-    def __init__(self, seconds: float) -> None:
+class _FileOnly(logging.Handler):
+    """The least that a durable handler must do. Every `group` records share a write and a flush."""
+
+    def __init__(self, descriptor: int, group: int) -> None:
         super().__init__()
-        self._seconds, self._encode = seconds, load("mpqueue.logging").encode
+        self._descriptor, self._group = descriptor, group
+        self._encode = load("mpqueue.logging").encode
+        self._bodies: list[bytes] = []
+        self._waiters: list[Any] = []
 
     def handle(self, record: logging.LogRecord) -> bool:
-        self._encode(record)
-        time.sleep(self._seconds)
+        body = self._encode(record)
+        self._bodies.append(body)
+        if len(self._bodies) < self._group:
+            (flushed := threading.Lock()).acquire()
+            self._waiters.append(flushed)
+            flushed.acquire(timeout=0.005)  # The last group of a run stays incomplete.
+            return True
+        bodies, waiters, self._bodies, self._waiters = self._bodies, self._waiters, [], []
+        os.write(self._descriptor, b"".join(bodies))
+        os.fdatasync(self._descriptor)
+        for flushed in waiters:
+            flushed.release()
         return True
+
+
+def _log_to_file(path: Path, threads: int, seconds: float) -> float:
+    with path.open("wb", buffering=0) as file:
+        for _ in range(int(seconds * 4096)):  # Overwriting allocated blocks is the fastest.
+            file.write(bytes(4096))
+        os.fsync(file.fileno())
+        file.seek(0)
+        # Half of the threads run while the others wait, which was faster than groups of 2, 4 or 16.
+        rate = _call_rate(_FileOnly(file.fileno(), max(1, threads // 2)), threads, seconds)
+    path.unlink()
+    return rate
 
 
 def _time_listener(kind: Any, queue: Any, file: Path) -> float:
@@ -118,16 +146,20 @@ def _standard(directory: Path) -> float:
 
 
 def _calls(options: harness.Options, directory: Path, key: str, title: str) -> harness.Report:
-    one, many = harness.Row("1 thread", []), harness.Row("16 threads", [])
-    bound = harness.Row("16 threads, sleep only", [], "upper bound")
-    path = directory / "calls"
-    for _ in range(options.rounds):
-        one.rates.append(_log(path, 1, options.seconds))
-        many.rates.append(_log(path, 16, options.seconds))
-        bound.rates.append(_call_rate(_SleepingHandler(1 / one.rates[-1]), 16, options.seconds))
-    report = harness.Report(title, [one, many, bound])
-    report.ratio(key, "16 threads relative to 1", many.name, one.name)
-    report.ratio(f"{key}/limit", "upper bound of that", bound.name, one.name)
+    cases = {
+        "1 thread": (_log, 1),
+        "16 threads": (_log, 16),
+        "file only, 1 thread": (_log_to_file, 1),
+        "file only, 16 threads": (_log_to_file, 16),
+    }
+    report = harness.Report(title, [harness.Row(name, []) for name in cases])
+    for row in report.rows * 2 * options.rounds:
+        log, threads = cases[row.name]
+        row.rates.append(log(directory / "calls", threads, options.seconds))
+    one, many, file_one, file_many = cases
+    report.ratio(key, "16 threads relative to 1", many, one)
+    report.ratio(f"{key}/file", "the same for file only", file_many, file_one)
+    report.ratio(f"{key}/limit", "file only, 16 threads relative to our 1", file_many, one)
     return report
 
 
