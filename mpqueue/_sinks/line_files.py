@@ -5,16 +5,21 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import stat
 from collections.abc import Callable, Iterator
+from importlib import import_module
+from typing import BinaryIO, NamedTuple, TypeVar
 
 from mpqueue import _native
 from mpqueue._util import descriptors
 
 Position = tuple[int, int]
+T = TypeVar("T")
 
 TAIL = 64
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
+_MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
 def names_of(current: str) -> list[str]:
@@ -33,26 +38,100 @@ def names_of(current: str) -> list[str]:
     return [current, *(path for _, _, path in sorted(found))]
 
 
-def has_data(path: str) -> bool:
-    """Return whether the file or one of its rotated files exists and is not empty."""
-    return any(found.st_size for found in map(descriptors.stat_first, names_of(path)) if found)
-
-
 def bytes_before(fd: int, size: int, length: int = TAIL) -> bytes:
     """Return the last `length` of the first `size` bytes of a file."""
     start = max(0, size - length)
     return os.pread(fd, size - start, start)
 
 
-def hash_head(fd: int) -> int:
-    """Return a hash of the start of a file's first line."""
-    return hash_first_line(os.pread(fd, TAIL, 0))
+class Head(NamedTuple):
+    """Hashes of the first line of a file. Both are 0 if the file is empty."""
+
+    start: int = 0  # Covers the first 64 bytes, which many lines have in common.
+    line: int = 0  # Covers the whole line. It is 0 if the line is incomplete or was not hashed.
+
+    def matches(self, other: Head) -> bool:
+        """Return whether both describe the same line, as far as each of them knows it."""
+        same_line = self.line == other.line or not (self.line and other.line)
+        return self.start == other.start != 0 and same_line
 
 
-def hash_first_line(data: bytes) -> int:
-    """Return the result of `hash_head()` for a file that starts with `data`."""
-    line, newline, _ = data[:TAIL].partition(b"\n")
-    return _native.xxh64(line + newline)
+def head_of(data: bytes) -> Head:
+    """Return the head of a file that starts with `data`."""
+    line = data[: data.find(b"\n") + 1]
+    start = _native.xxh64((line or data)[:TAIL]) if data else 0
+    return Head(start, _native.xxh64(line) if line else 0)
+
+
+def read_head(fd: int) -> Head:
+    """Return the head of an open file."""
+    parts = [os.pread(fd, CHUNK, 0)]
+    while len(parts[-1]) == CHUNK and b"\n" not in parts[-1]:
+        parts.append(os.pread(fd, CHUNK, CHUNK * len(parts)))
+    return head_of(b"".join(parts))
+
+
+class Contents(NamedTuple):
+    """A summary of the uncompressed contents of a file."""
+
+    size: int
+    lines: int
+    ending: bytes  # The last CHUNK bytes.
+    last: Position | None  # The position of the last entry.
+
+
+def read(name: str, function: Callable[[BinaryIO], T]) -> T | None:
+    """Call `function` with the uncompressed contents of a file. Return None if it is unreadable."""
+    try:
+        fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except (FileNotFoundError, PermissionError):
+        return None
+    with descriptors.closing(fd):
+        if not stat.S_ISREG(os.fstat(fd).st_mode):
+            return None
+        with open(fd, "rb", closefd=False) as raw:
+            module = DECOMPRESSORS.get(os.path.splitext(name)[1])
+            # The current file is not compressed, whatever its name is.
+            if module is None or not os.pread(fd, 6, 0).startswith(_MAGIC):
+                return None if module and not os.fstat(fd).st_size else function(raw)
+            try:
+                with import_module(module).open(raw) as file:
+                    return function(file)
+            except Exception:  # Each module has its own exceptions for a corrupt file.
+                return None
+
+
+def summarize(
+    file: BinaryIO, position_of: Callable[[bytes], Position | None] | None = None
+) -> Contents:
+    """Read a file from its start to its end."""
+    size, lines, ending, last = 0, 0, b"", None
+    file.seek(0)
+    while chunk := file.read(CHUNK) + file.readline():
+        size, lines = size + len(chunk), lines + chunk.count(b"\n")
+        ending = (ending + chunk)[-CHUNK:]
+        if position_of is not None:
+            last = next(filter(None, map(position_of, reversed(chunk.splitlines()))), last)
+    return Contents(size, lines, ending, last)
+
+
+def endings(path: str) -> Iterator[bytes]:
+    """Yield the last bytes of the file and of each rotated file that has data, newest first."""
+    for name in names_of(path):
+        if (found := read(name, summarize)) and found.size:
+            yield found.ending
+
+
+def has_empty_successor(path: str, since_ns: int) -> bool:
+    """Return whether the first file that was rotated after the time `since_ns` is empty."""
+    times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}
+    newer = [name for name, found in times.items() if found and found.st_mtime_ns >= since_ns]
+    if not newer or 1 < len(newer) == len(times):  # The first one may have expired.
+        return False
+    # The file before it was last written just before `since_ns`, and may be an unreadable copy.
+    nearest = list(times)[len(newer) - 1 : len(newer) + 1]
+    starts = [read(name, lambda file: file.read(1)) for name in nearest]
+    return starts[0] == b"" and None not in starts
 
 
 def _lines_backward(fd: int, size: int) -> Iterator[bytes]:
@@ -75,11 +154,10 @@ def last_position(
     return next(filter(None, map(position_of, _lines_backward(fd, size))), None)
 
 
-def has_entries(path: str, position_of: Callable[[bytes], Position | None]) -> bool:
-    """Return whether the file exists and has a line for which `position_of` returns a position."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return False
-    with descriptors.closing(fd):
-        return last_position(fd, os.fstat(fd).st_size, position_of) is not None
+def newest_position(path: str, position_of: Callable[[bytes], Position | None]) -> Position | None:
+    """Return the position of the last entry in the newest file that has an entry, or None."""
+    with contextlib.suppress(FileNotFoundError):  # The directory may be missing.
+        for name in names_of(path):
+            if (found := read(name, lambda file: summarize(file, position_of))) and found.last:
+                return found.last
+    return None

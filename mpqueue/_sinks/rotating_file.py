@@ -39,13 +39,17 @@ an older copy. P is then moved back, so that those entries can be written again:
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines. The caller computes P from the number of lost lines.
 
-After another program has rotated F, the rotated file is checked for lost entries in the same way.
-It can be found if it is still open, or if its name is that of F with a number or date added. It is
-recognized by its inode, or by its first line if it is a copy, which may be compressed.
+A file is identified by its whole first line, and is complete if it also has the committed tail at
+S. After another program has rotated F, the rotated file is checked for lost entries in the same
+way. It can be found if it is still open, or if its name is that of F with a number or date added.
+It may be compressed. If none is found, the state of F decides:
 
-If F was emptied in place and no copy is found, there is no way to check whether entries were lost.
-If entries contain their positions, the caller decides whether to reset P. Otherwise all lines of F
-count as lost.
+- F was emptied in place, or rotated while empty. If entries contain their positions, the caller
+  decides whether to reset P. Otherwise the lines of F count as lost, except for those that were
+  written again after F was last emptied. Each entry is thus repeated at most once.
+- F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
+  entries do not contain their positions, the caller finds that entry from the last bytes of F.
+- F is missing or is a new, empty file. It was rotated to an unknown place, and P is kept.
 """
 
 from __future__ import annotations
@@ -54,24 +58,24 @@ import contextlib
 import errno
 import fcntl
 import os
-import stat
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from importlib import import_module
-from typing import NamedTuple, Self
+from typing import BinaryIO, Self
 
 from mpqueue import _native
+from mpqueue._sinks import line_files
+from mpqueue._sinks.checkpoint import SLOT, Checkpoint, is_corrupt_checkpoint, read_newest
 from mpqueue._sinks.line_files import (
     CHUNK,
-    DECOMPRESSORS,
     TAIL,
+    Head,
     Position,
     bytes_before,
-    hash_first_line,
-    hash_head,
+    head_of,
     last_position,
     names_of,
+    read_head,
 )
 from mpqueue._util import descriptors, sector_record
 from mpqueue._util.linux import boot_id, inode_generation
@@ -80,33 +84,9 @@ from mpqueue._util.queue_files import refuse_queue_file
 
 Rewind = Callable[[Position, int, bytes], Position]
 
-SLOT = sector_record.SIZE
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
 _LOCK_WAIT_S = 5.0
-
-
-class Checkpoint(NamedTuple):
-    """The contents of one slot of the checkpoint file. The field names are stored on disk."""
-
-    turn: int  # The slot with the higher value is current.
-    queue: str
-    epoch: int
-    seq: int
-    inode: int  # 0 if the file was emptied and the caller has postponed its decision.
-    size: int
-    tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
-    synced: bool
-    boot: str
-    enqueued_at: float = 0.0  # Only earlier versions set this field.
-    appending: bool = True  # Whether part of a batch may follow `size`.
-    lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
-    head: int = 0  # A hash of the start of the first line.
-    # With `start_seq`, a queue position that precedes the first entry of the file. If the file
-    # loses all its entries, writing resumes from this position.
-    start_epoch: int = 0
-    start_seq: int = 0
-    generation: int = 0  # The generation of the inode, or 0 if it is unknown.
 
 
 class RotatingFile:
@@ -123,6 +103,7 @@ class RotatingFile:
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Rewind | None = None,
+        locate: Callable[[Position, bytes], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
         on_emptied: Callable[[], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
@@ -144,6 +125,9 @@ class RotatingFile:
             rewind: Replaces `position_of` if entries do not contain their positions. It receives
                 the last position, a number of lost lines and the last bytes that remain, and
                 returns the new position.
+            locate: Is used with `rewind` if the file was replaced by one with other data, and no
+                rotated copy is found. It receives the last position and the last bytes of the new
+                file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
             on_emptied: Is called if the file was emptied in place and no copy of it is found. It
@@ -169,7 +153,9 @@ class RotatingFile:
         self._start: Position = (0, 0)  # See Checkpoint.start_epoch.
         self._rewind = rewind
         self._choose_position = resume
-        self._lines = self._head = 0
+        self._locate = locate
+        self._lines, self._head = 0, Head()
+        self._end = (0, 0)  # The size and the hash of the tail in the last checkpoint.
         # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
         # compares them with its entries to avoid duplicates.
         self._resuming = False
@@ -398,7 +384,7 @@ class RotatingFile:
         self._position = last
         if self._size == len(data):
             # Hash `data` instead of reading the file, which log rotation may already have emptied.
-            self._head = hash_first_line(data)
+            self._head = head_of(data)
         if self._rewind is not None and (self._lines or self._size == len(data)):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
@@ -483,20 +469,29 @@ class RotatingFile:
         and no copy is found, rewind all its lines or let `on_emptied` decide.
         """
         undecided, self._undecided = self._undecided, False
-        if not self._head or (self._file is not None and self._is_original(self._file)):
+        if not self._head.start:
+            return
+        original = self._file is not None and self._is_original(self._file)
+        intact = original and self._has_tail(bytes_before(self._fd, self._end[0]))
+        if intact and self._is_current_file():
             return
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
-            if any(map(self._check_copy, names_of(self.path))):
+            if intact or self._has_complete_copy():
+                # The current file is a new one, even if it starts with the same line.
+                self._lines, self._head = 0, Head()
                 return
-        if self.position is None or not (undecided or self._was_emptied()):
+            if original or any(map(self._check_copy, names_of(self.path))):
+                return
+        if self.position is None:
             return
+        emptied = undecided or self._was_emptied()
         if self._rewind is not None:
-            self._warn(
-                f"{self.path}: the file was emptied and no readable copy is next to it, so all its "
-                "lines count as missing; rotate the file by renaming it"
-            )
-            self._compare_lines(0, self._head, b"", self._rewind)
-        elif self._on_emptied is not None:
+            if emptied:
+                self._rewind_emptied(self._rewind)
+            found = line_files.read(self.path, line_files.summarize)
+            if found and found.size and self._locate is not None:
+                self._move_back(self._locate(self._position, found.ending))
+        elif emptied and self._on_emptied is not None:
             # Save the open question first, because a later rotation would remove the evidence.
             self._inode, inode, self._undecided = 0, self._inode, True
             self._write_checkpoint()
@@ -504,13 +499,31 @@ class RotatingFile:
                 self._position = (0, 0)
             self._inode, self._undecided = inode, False
 
+    def _rewind_emptied(self, rewind: Rewind) -> None:
+        """Move `position` back over the lines of an emptied file that were not repeated before."""
+        self._warn(
+            f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
+            "count as missing unless they were already rewritten; rotate the file by renaming it"
+        )
+        last, repeated = self._position, self._start
+        if last > repeated:
+            self._compare_lines(0, self._head, b"", rewind)
+            self._position, self._start = max(self._position, repeated), last
+        self._lines = 0
+
+    def _move_back(self, position: Position) -> None:
+        if position < self._position:
+            self._position, self._start = position, (0, 0)
+
     def _was_emptied(self) -> bool:
-        """Return whether the open file, if it lacks its first line, was emptied and not rotated."""
-        if self._file is None or self._file.closed:
-            return False
-        # A rotated file that is not empty may be an unrelated one that has reused the inode.
-        found = os.fstat(self._fd)
-        return self._is_current_file() or (found.st_nlink > 0 and not found.st_size)
+        """Return whether the data file, of which there is no copy, was emptied and not rotated."""
+        if self._file is not None and not self._file.closed:
+            # A rotated file that is not empty may be an unrelated one that has reused the inode.
+            found = os.fstat(self._fd)
+            if self._is_current_file() or (found.st_nlink > 0 and not found.st_size):
+                return True
+        written = os.fstat(self._sidecar.fileno()).st_mtime_ns
+        return line_files.has_empty_successor(self.path, written)
 
     def _is_current_file(self) -> bool:
         """Return whether `path` still names the open file."""
@@ -519,70 +532,71 @@ class RotatingFile:
                 return os.path.samestat(os.fstat(self._fd), os.stat(self.path))
         return False
 
-    def _check_copy(self, name: str) -> bool:
-        """Return whether the file `name` is a copy of the data file, judging by its first line.
+    def _has_tail(self, tail: bytes) -> bool:
+        """Return whether `tail`, which was read before the committed size, is the committed one."""
+        return _native.xxh64(tail) == self._end[1]
 
-        If it is a copy and lacks the last entries, move `position` back.
-        """
-        try:
-            fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        except (FileNotFoundError, PermissionError):
-            return False
-        with descriptors.closing(fd):
-            if not stat.S_ISREG(os.fstat(fd).st_mode):
+    def _has_complete_copy(self) -> bool:
+        """Return whether a rotated file has the first line and the tail of the data file."""
+
+        def is_complete(file: BinaryIO) -> bool:
+            if not self._head.matches(head_of(file.readline())):
                 return False
-            if hash_head(fd) != self._head:
-                module = DECOMPRESSORS.get(os.path.splitext(name)[1])
-                if module is None or not self._check_compressed(fd, module):
-                    return False
-            elif name != self.path:  # _adopt() checks the current file.
-                self._check_end(fd)
-            # The program that made the copy may not have flushed it.
-            self._flush(fd)
-            self._flush_directory()
-            return True
+            start = file.seek(max(0, self._end[0] - TAIL))
+            return self._has_tail(file.read(min(TAIL, self._end[0] - start))) and self._keep(file)
 
-    def _check_compressed(self, fd: int, module: str) -> bool:
-        """Implement `_check_copy()` for a file that `module` can decompress."""
-        lines, last, ending = 0, None, b""
-        try:
-            with open(fd, "rb", closefd=False) as raw, import_module(module).open(raw) as file:
-                if hash_first_line(file.read(TAIL)) != self._head:
-                    return False
-                file.seek(0)
-                while chunk := file.read(CHUNK) + file.readline():
-                    lines += chunk.count(b"\n")
-                    ending = (ending + chunk)[-CHUNK:]
-                    if self._position_of is not None:
-                        found = map(self._position_of, reversed(chunk.splitlines()))
-                        last = next(filter(None, found), last)
-        except Exception:  # Each module has its own exceptions for an incomplete or corrupt file.
-            return False
-        if self._rewind is not None:
-            self._compare_lines(lines, self._head, ending, self._rewind)
+        return any(line_files.read(name, is_complete) for name in names_of(self.path)[1:])
+
+    def _keep(self, copy: BinaryIO) -> bool:
+        """Flush a copy, because the program that made it may not have done so. Return True."""
+        self._flush(copy.fileno())
+        self._flush_directory()
+        return True
+
+    def _check_copy(self, name: str) -> bool:
+        """Return whether the file `name` may be an incomplete copy of the data file.
+
+        If so, move `position` back to its last entry.
+        """
+
+        def summarize(file: BinaryIO) -> line_files.Contents | None:
+            if not self._head.matches(head_of(file.readline())):
+                return None
+            found = line_files.summarize(file, self._position_of)
+            self._keep(file)
+            return found
+
+        found = line_files.read(name, summarize)
+        if found is None or name == self.path:  # _adopt() checks the current file.
+            return found is not None
         if self._position_of is not None:
-            self._position = min(self._position, last or self._start)
+            self._position = min(self._position, found.last or self._start)
+        elif found.size >= self._end[0] and found.lines >= self._lines:
+            return False  # It lacks the tail, so it is another file with the same first line.
+        elif self._rewind is not None:
+            self._compare_lines(found.lines, self._head, found.ending, self._rewind)
+        self._lines, self._head = 0, Head()
         return True
 
     def _is_original(self, file: descriptors.Descriptor) -> bool:
         """Return whether an open file has not been deleted and still starts with the same line."""
         if file.closed or not os.fstat(file.fileno()).st_nlink:
             return False
-        return hash_head(file.fileno()) == self._head
+        return self._head.matches(read_head(file.fileno()))
 
     def _check_end(self, fd: int) -> None:
         """Move `position` back if a rotated file lacks the last entries."""
         size = os.fstat(fd).st_size
-        if self._rewind is not None and hash_head(fd) == self._head:
+        if self._rewind is not None and self._head.matches(read_head(fd)):
             self._count_lines(fd, size, False, self._rewind)
-        self._move_back_to_last_entry(fd, size, hash_head(fd) == self._head)
+        self._move_back_to_last_entry(fd, size, self._head.matches(read_head(fd)))
 
     def _adopt(self, size: int, same_inode: bool) -> None:
         """Treat the first `size` bytes as committed, and add a final newline if they lack one.
 
         If the file has lost its last entries, move `position` back.
         """
-        is_copy = size > 0 and hash_head(self._fd) == self._head
+        is_copy = size > 0 and self._head.matches(read_head(self._fd))
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
         self._size = size
@@ -593,7 +607,7 @@ class RotatingFile:
             if self._rewind is not None:
                 self._lines += 1
             self._tail = (self._tail + b"\n")[-TAIL:]
-        self._head = hash_head(self._fd) if size else 0
+        self._head = read_head(self._fd) if size else Head()
         self._flush(self._fd)
         found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):
@@ -618,12 +632,12 @@ class RotatingFile:
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
-        self._compare_lines(lines, hash_head(fd), bytes_before(fd, size, CHUNK), rewind)
+        self._compare_lines(lines, read_head(fd), bytes_before(fd, size, CHUNK), rewind)
 
-    def _compare_lines(self, lines: int, head: int, ending: bytes, rewind: Rewind) -> None:
-        if head == self._head and (lost := self._lines - lines) > 0:
+    def _compare_lines(self, lines: int, head: Head, ending: bytes, rewind: Rewind) -> None:
+        if self._head.matches(head) and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-            self._position = rewind(self._position, lost, ending)
+            self._move_back(rewind(self._position, lost, ending))
         self._lines, self._head = lines, head
 
     # ---- The checkpoint file
@@ -652,15 +666,21 @@ class RotatingFile:
             self._turn, self._undecided = saved.turn, not saved.inode
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
-            self._head, self._start = saved.head, (saved.start_epoch, saved.start_seq)
+            self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
+            self._start = saved.start_epoch, saved.start_seq
             if self._rewind is not None:
                 self._lines = saved.lines
+                if self._position != position:
+                    self._start = (0, 0)
             self._find_interrupted_batch(saved)
             self._resuming &= queue == self._queue
         if not self._resuming:
             self._open()
         if saved is None and self._position_of is not None:
-            self._position = last_position(self._fd, self._size, self._position_of) or (0, 0)
+            last = last_position(self._fd, self._size, self._position_of)
+            if last is None:
+                self._start = line_files.newest_position(self.path, self._position_of) or (0, 0)
+            self._position = last or self._start
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
         self._write_both_slots()
@@ -679,7 +699,11 @@ class RotatingFile:
         path = self._find_inode(saved.inode)
         if path is None:
             return
-        fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        # A rotated file may be read-only. Its interrupted batch is written again in any case (I5).
+        writable = path == self.path or os.access(path, os.R_OK | os.W_OK, effective_ids=True)
+        if not (writable or os.access(path, os.R_OK, effective_ids=True)):
+            return
+        fd = os.open(path, (os.O_RDWR | os.O_APPEND if writable else os.O_RDONLY) | os.O_CLOEXEC)
         self._generation = inode_generation(fd)
         if saved.generation and self._generation not in (0, saved.generation):
             os.close(fd)  # The file was deleted, and a new one has reused its inode number.
@@ -689,7 +713,8 @@ class RotatingFile:
         size = os.fstat(fd).st_size
         rebooted = saved.boot != self._boot
         if size < saved.size or _native.xxh64(self._tail) != saved.tail:
-            self._warn(f"{path}: the file was changed by another program or by a power cut")
+            if not self._has_complete_copy():
+                self._warn(f"{path}: the file was changed by another program or by a power cut")
             self._inode = 0  # The saved line count does not describe this file.
         elif size > saved.size:
             if rebooted and not saved.synced:
@@ -697,7 +722,7 @@ class RotatingFile:
             else:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
-                self._resuming = saved.appending or rebooted
+                self._resuming = writable and (saved.appending or rebooted)
 
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode, or None."""
@@ -708,9 +733,9 @@ class RotatingFile:
         return None
 
     def _read_checkpoint(self) -> Checkpoint | None:
-        saved = _newest(self._sidecar.fileno())
+        saved = read_newest(self._sidecar.fileno())
         if saved is None and (data := os.pread(self._sidecar.fileno(), 2 * SLOT + 1, 0)):
-            if not _is_corrupt_checkpoint(data):
+            if not is_corrupt_checkpoint(data):
                 text = "mpqueue needs this name for its offset file; move the existing file away"
                 raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
             self._warn(f"{self.path}.mark is corrupt; the last lines may be written twice")
@@ -734,11 +759,13 @@ class RotatingFile:
             self._boot,
             appending=intent or self._resuming,
             lines=self._lines,
-            head=self._head,
+            head=self._head.start,
+            line=self._head.line,
             start_epoch=self._start[0],
             start_seq=self._start[1],
             generation=self._generation,
         )
+        self._end = saved.size, saved.tail
         offset, slot = SLOT * (saved.turn % 2), sector_record.pack(saved._asdict())
         self._require_checkpoint()
         try:
@@ -754,32 +781,3 @@ class RotatingFile:
 def _is_partial_write(found: bytes, data: bytes) -> bool:
     """Return whether `found` is a prefix of `data`, apart from zeros left by a power cut."""
     return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))
-
-
-def _is_corrupt_checkpoint(data: bytes) -> bool:
-    """Return whether a file without a valid slot still looks like a checkpoint file."""
-    start = b'{"turn"'
-    torn = len(data) < 2 * SLOT and start.startswith(data.strip(b"\0")[: len(start)])
-    return torn or len(data) == 2 * SLOT
-
-
-def source_uuid(path: str | os.PathLike[str]) -> str | None:
-    """Return the UUID of the queue that wrote the file, or None if it has no valid checkpoint."""
-    try:
-        fd = os.open(os.path.realpath(path) + ".mark", os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return None
-    try:
-        saved = _newest(fd)
-    finally:
-        os.close(fd)
-    return None if saved is None else saved.queue
-
-
-def _newest(fd: int) -> Checkpoint | None:
-    slots = (os.pread(fd, SLOT, SLOT * number) for number in (0, 1))
-    decoded = (sector_record.unpack(slot, Checkpoint) for slot in slots)
-    valid = [saved for saved in decoded if saved is not None]
-    if len(valid) == 1:  # The torn slot may have recorded that an append was in progress.
-        return valid[0]._replace(appending=True)
-    return max(valid, default=None)

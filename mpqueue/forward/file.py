@@ -13,8 +13,9 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.line_files import has_entries
-from mpqueue._sinks.rotating_file import RotatingFile, source_uuid
+from mpqueue._sinks.checkpoint import source_uuid
+from mpqueue._sinks.line_files import newest_position
+from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue._util import linux
 from mpqueue._util.queue_files import refuse_queue_file
 from mpqueue.forward.jsonl import line, offset_in
@@ -72,7 +73,8 @@ class LinesFile:
                     f"the file is on {kind}, so a reboot would delete it; choose a path on a disk, "
                     "or pass --allow-weak"
                 )
-            if has_checkpoint or has_entries(self._path, partial(offset_in, self._queue)):
+            path = os.path.realpath(self._path)
+            if has_checkpoint or newest_position(path, partial(offset_in, self._queue)):
                 if source.renamed:
                     raise SinkRefused(
                         "the file was written under a different queue name; forward to another "
@@ -80,7 +82,7 @@ class LinesFile:
                     )
                 self._open_file()
             else:  # Create no file yet, because Forwarder.check() must not leave one behind.
-                _check_writable(os.path.realpath(self._path))
+                _check_writable(path)
         except OSError as error:
             raise SinkUnavailable(str(error)) from error
 

@@ -15,14 +15,17 @@ I2  If the file has lost its last N lines, the last N records in the ledger are 
     The forwarder writes them again, or counts them as lost if it cannot. If these records have
     fewer than N lines in total, the remaining lines are counted as lost. If the file still ends
     with the last record, the missing lines cannot be identified, and all N are counted as lost.
-I3  If the checkpoint is gone but the path is the same, the log has lost every record, unless the
-    file or a rotated one still has data.
+I3  If the checkpoint is gone but the path is the same, or if an unknown file has replaced the log,
+    the end of the log is compared with the records that the queue still stores. The records after
+    the one that matches are missing. If none matches, every record is missing, unless the unknown
+    file is evidently a new log to which another program has written.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
 from operator import attrgetter, itemgetter
@@ -35,7 +38,8 @@ from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import LOGD_NAME
 from mpqueue._model.ledger import Change, Ledger, Position, offset_of, position_of
 from mpqueue._model.offset import Offset
-from mpqueue._sinks.line_files import CHUNK, has_data
+from mpqueue._sinks.checkpoint import read_rotated
+from mpqueue._sinks.line_files import CHUNK, endings
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.plural import count
@@ -48,6 +52,7 @@ from mpqueue.forward.record import Record, Records, Source
 from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkRefused
 from mpqueue.pipeline import ONCE_ID
 
+_RUN = 8  # The number of consecutive records that are compared with the end of a log.
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
 
@@ -69,11 +74,16 @@ class LogFile:
         """Whether the file must be attached again, because another program changed its mark."""
         return self._file is not None and self._file.stale
 
-    def attach(self, resume: Callable[[str, Offset], Offset], rewind: Rewind) -> None:
+    def attach(
+        self,
+        resume: Callable[[str, Offset], Offset],
+        rewind: Rewind,
+        locate: Callable[[Offset, bytes], Offset],
+    ) -> None:
         """Open and lock the file. The arguments are passed to `RotatingFile`."""
         self.release()
         self._file = RotatingFile(
-            self.address, self._uuid, resume=resume, rewind=rewind, **self._options
+            self.address, self._uuid, resume=resume, rewind=rewind, locate=locate, **self._options
         )
 
     def open(self, source: Source) -> None:
@@ -183,12 +193,12 @@ class LogWriter(Forwarder):
 
     def _reconciler(self, file: StateFile) -> Reconciler:
         reconciler = super()._reconciler(file)
-        self._file.attach(self._resume, self._rewind)
+        self._file.attach(self._resume, self._rewind, self._locate)
         return reconciler
 
     def _connect(self, reconciler: Reconciler, file: StateFile) -> None:
         if self._file.stale:
-            self._file.attach(self._resume, self._rewind)
+            self._file.attach(self._resume, self._rewind, self._locate)
         super()._connect(reconciler, file)
 
     def _resume(self, uuid: str, last: Offset) -> Offset:
@@ -202,15 +212,21 @@ class LogWriter(Forwarder):
             file.apply(Change(ledger.confirmed, ledger.end))
         same_path = file.state.sink == address and ledger.confirmed > 0
         if same_path and not uuid:  # I3
-            if not has_data(self._file.address):
+            ends = endings(self._file.address)
+            if (first := next(ends, None)) is None:
                 self._warn(f"{self._file.name}: the log and its offset file have disappeared")
                 uuid = self._queue.uuid
             elif file.state.receipt >= 0:  # Otherwise _clear_ledger() counts the known loss.
                 self._warn(
-                    f"{self._file.name}: the offset file is missing or corrupt, so the log cannot "
-                    "be checked for lost lines"
+                    f"{self._file.name}: the offset file is missing or corrupt, so the log is "
+                    "compared with the records in the queue"
                 )
-                uuid, position = self._queue.uuid, ledger.confirmed
+                # The current file may have only a line that another program has written.
+                found = self._find(first) or self._find(next(ends, b"")) or self._rotated_position()
+                uuid, position = self._queue.uuid, min(found, ledger.confirmed)
+                if position < ledger.confirmed:
+                    file.state = file.state._replace(receipt=-1)
+                    self.lost_is_exact &= bool(found)
         recorded = ledger.kind_at(position) is not None
         own = uuid == self._queue.uuid
         related = own or any(uuid == ancestor for ancestor, _ in self._offsets.ancestors)
@@ -227,6 +243,13 @@ class LogWriter(Forwarder):
         file.save(file.state._replace(sink=address, name=name_of(self._queue.path), origin=origin))
         file.sync()
         return offset_of(position) if explained else (0, 0)
+
+    def _rotated_position(self) -> Position:
+        """Return the position in a rotated checkpoint if no record can be compared, or 0."""
+        saved, confirmed = read_rotated(self._file.address), self._state.ledger.confirmed
+        if saved is None or saved.queue != self._queue.uuid or any(self._stored(0, confirmed)):
+            return 0
+        return position_of((saved.epoch, saved.seq))
 
     def _clear_ledger(self) -> None:
         file = self._state
@@ -257,6 +280,46 @@ class LogWriter(Forwarder):
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
         return offset_of(start)
+
+    def _locate(self, last: Offset, ending: bytes) -> Offset:
+        """Return the position of an unknown file that has replaced the log (I3)."""
+        file, end = self._state, position_of(last)
+        found = self._find(ending)
+        if not found:
+            is_header = b"\n" not in ending[:-1]
+            if is_header or sum(1 for _ in self._stored(0, end)) >= self._count_records(0, end):
+                return last
+            self.lost_is_exact = False
+        if found >= end:
+            return last
+        self._warn(f"{self._file.name}: the log was replaced, and no rotated copy is next to it")
+        if found < file.ledger.confirmed:
+            file.state = file.state._replace(receipt=-1)
+        self._count_as_lost(0)
+        return offset_of(found)
+
+    def _find(self, ending: bytes) -> Position:
+        """Return the position of the last record in a file that ends with `ending`, or 0.
+
+        Records can have the same text. The one whose predecessors match best is chosen, and of
+        those the earliest, so that a doubt causes records to be repeated instead of skipped.
+        """
+        ledger, text = self._state.ledger, b"\n" + ending
+        recent: deque[bytes] = deque(maxlen=_RUN)
+        best = found = 0
+        for record in self._stored(0, ledger.end) if ending else ():
+            recent.append(record.body)
+            position, run, matched = position_of(record.offset), b"", 0
+            for body in reversed(recent):
+                run = body + run
+                if not text.endswith((b"\n" + run)[-CHUNK:]):
+                    break
+                matched += 1
+            if matched > best:
+                best, found = matched, position
+            elif not best and position == ledger.confirmed and b"\n" + record.body in text:
+                found = position  # A torn record or another program's line follows it.
+        return found
 
     def _stored(self, after: Position, until: Position) -> Iterable[Record]:
         """Return the formatted records in (after, until] that the queue still stores."""

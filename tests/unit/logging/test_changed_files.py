@@ -8,11 +8,13 @@ import json
 import os
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import mpqueue
 from mpqueue._sinks.rotating_file import RotatingFile
+from mpqueue._util import sector_record
 from mpqueue.cli import main
 from mpqueue.cli.support import exit_codes
 from mpqueue.forward import Forwarder, forwarder, open_sink
@@ -183,3 +185,132 @@ def test_ordinary_rotation_repeats_and_loses_nothing(spool: Path, out: Path, how
     if how == "mark rotated":
         os.rename(f"{out}.mark", f"{out}.mark.1")
     assert (_write(spool, link, "2"), _text(link)) == (exit_codes.OK, "2")
+
+
+def _compress(path: Path) -> None:
+    Path(f"{path}.gz").write_bytes(gzip.compress(path.read_bytes()))
+    path.unlink()
+
+
+def test_logs_whose_first_lines_start_alike_are_not_confused(spool: Path, out: Path) -> None:
+    def write(*numbers: int) -> None:
+        with mpqueue.Queue(spool) as q:
+            q.put_many([b"%070d" % number for number in numbers])
+        assert _write(spool, out, "") == exit_codes.OK
+
+    write(0)
+    out.rename(f"{out}.1")
+    write(1, 2)
+    os.truncate(out, 0)
+    write(3)
+    assert list(map(int, out.read_text().split())) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("command", ["logd", "forward"])
+def test_a_mark_without_the_hash_of_the_whole_line_is_valid(
+    spool: Path, out: Path, command: str
+) -> None:
+    _write(spool, out, "01", command)
+    mark = Path(f"{out}.mark")
+    slots = [json.loads(line[:-16]) for line in mark.read_bytes().splitlines()]
+    older = [{name: value for name, value in slot.items() if name != "line"} for slot in slots]
+    mark.write_bytes(b"".join(map(sector_record.pack, older)))
+    shutil.copy(out, f"{out}.1")
+    os.truncate(out, 0)
+    assert (_write(spool, out, "2", command), _text(out)) == (exit_codes.OK, "2")
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("how", ["renamed", "compressed", "copied", "deleted"])
+def test_a_header_in_each_log_is_not_a_loss(
+    spool: Path, out: Path, capsys: pytest.CaptureFixture[str], how: str
+) -> None:
+    out.write_text("#\n" if how != "deleted" else "")
+    _write(spool, out, "01")
+    rotated = Path(f"{out}.1")
+    (shutil.copy if how == "copied" else os.rename)(out, rotated)
+    out.write_text("#\n")
+    if how == "compressed":
+        _compress(rotated)
+    if how == "deleted":
+        rotated.unlink()
+    assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "#2")
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(
+    ("left", "expected"), [("01", "012134"), ("#", "#012134"), ("01213#", "01213#4")]
+)
+def test_a_log_without_a_mark_is_compared_with_the_records(
+    spool: Path, out: Path, left: str, expected: str
+) -> None:
+    _write(spool, out, "01213")
+    os.unlink(f"{out}.mark")
+    out.write_text("\n".join(left) + "\n")
+    assert (_write(spool, out, "4"), _text(out)) == (exit_codes.OK, expected)
+
+
+@pytest.mark.parametrize("stored", [True, False])
+@pytest.mark.parametrize("in_place", [True, False])
+def test_a_log_from_before_a_rotation_is_not_a_new_log(
+    spool: Path, out: Path, in_place: bool, stored: bool
+) -> None:
+    _write(spool, out, "012")
+    out.rename(spool.parent / "first")
+    _write(spool, out, "34")
+    if not in_place:
+        out.rename(spool.parent / "second")
+    out.write_text("0\n1\n")
+    if not stored:
+        (spool / "control").unlink()
+    expected = (exit_codes.OK, "012345") if stored else (exit_codes.CORRUPT, "015")
+    assert (_write(spool, out, "5"), _text(out)) == expected
+
+
+@pytest.mark.parametrize("command", ["logd", "forward"])
+def test_compression_does_not_hide_that_a_file_was_emptied(
+    spool: Path, out: Path, command: str
+) -> None:
+    _write(spool, out, "01", command)
+    os.truncate(out, 0)
+    rotated = out.rename(f"{out}.1")
+    out.touch()
+    _compress(rotated)
+    expected = (exit_codes.OK, "01") if command == "logd" else (exit_codes.REFUSED, "")
+    assert (_write(spool, out, "", command), _text(out)) == expected
+
+
+def test_a_rotated_file_may_be_read_only(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_(path: str, flags: int, *args: Any, **options: Any) -> int:
+        if path == f"{out}.1" and flags & os.O_RDWR:  # File modes do not restrict root.
+            raise PermissionError(path)
+        return real_open(path, flags, *args, **options)
+
+    _write(spool, out, "01")
+    out.rename(f"{out}.1")
+    real_open = os.open
+    monkeypatch.setattr(os, "open", open_)
+    monkeypatch.setattr(os, "access", lambda path, mode, **_: path != f"{out}.1" or mode == os.R_OK)
+    assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "2")
+
+
+def test_logd_repeats_the_records_of_an_emptied_log_only_once(spool: Path, out: Path) -> None:
+    for bodies, expected in [("01", "01"), ("2", "012"), ("3", "23"), ("", "3"), ("4", "4")]:
+        assert (_write(spool, out, bodies), _text(out)) == (exit_codes.OK, expected)
+        os.truncate(out, 0)
+
+
+@pytest.mark.parametrize("stored", [True, False])
+@pytest.mark.parametrize("command", ["logd", "forward"])
+def test_rotating_the_mark_repeats_nothing(
+    spool: Path, out: Path, command: str, stored: bool
+) -> None:
+    _write(spool, out, "01", command)
+    for name in (out, f"{out}.mark"):
+        _compress(Path(name).rename(f"{name}.1"))
+    if not stored:
+        (spool / "control").unlink()
+    assert (_write(spool, out, "2", command), _text(out)) == (exit_codes.OK, "2")
