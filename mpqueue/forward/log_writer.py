@@ -287,7 +287,7 @@ class LogWriter(Forwarder):
         found = self._find(ending)
         if not found:
             is_header = b"\n" not in ending[:-1]
-            if is_header or sum(1 for _ in self._stored(0, end)) >= self._count_records(0, end):
+            if is_header or self._stores_all(end):
                 return last
             self.lost_is_exact = False
         if found >= end:
@@ -303,10 +303,13 @@ class LogWriter(Forwarder):
 
         Records can have the same text. The one whose predecessors match best is chosen, and of
         those the earliest, so that a doubt causes records to be repeated instead of skipped.
+        If some records are no longer stored, one of them may be the true match, so the preceding
+        record must match as well.
         """
         ledger, text = self._state.ledger, b"\n" + ending
         recent: deque[bytes] = deque(maxlen=_RUN)
         best = found = 0
+        convincing = False
         for record in self._stored(0, ledger.end) if ending else ():
             recent.append(record.body)
             position, run, matched = position_of(record.offset), b"", 0
@@ -317,9 +320,14 @@ class LogWriter(Forwarder):
                 matched += 1
             if matched > best:
                 best, found = matched, position
+                convincing = matched >= min(2, len(recent)) or record.body == ending
             elif not best and position == ledger.confirmed and b"\n" + record.body in text:
                 found = position  # A torn record or another program's line follows it.
-        return found
+                convincing = b"".join(list(recent)[-2:]) in text
+        return found if convincing or self._stores_all(ledger.confirmed) else 0
+
+    def _stores_all(self, until: Position) -> bool:
+        return sum(1 for _ in self._stored(0, until)) >= self._count_records(0, until)
 
     def _stored(self, after: Position, until: Position) -> Iterable[Record]:
         """Return the formatted records in (after, until] that the queue still stores."""

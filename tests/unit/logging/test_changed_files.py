@@ -314,3 +314,12 @@ def test_rotating_the_mark_repeats_nothing(
     if not stored:
         (spool / "control").unlink()
     assert (_write(spool, out, "2", command), _text(out)) == (exit_codes.OK, "2")
+
+
+def test_a_repeated_line_does_not_confirm_an_older_log(spool: Path, out: Path) -> None:
+    _write(spool, out, "012")
+    (spool / "control").unlink()
+    _write(spool, out, "31")
+    os.unlink(f"{out}.mark")
+    os.truncate(out, 4)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.CORRUPT, "0131")
