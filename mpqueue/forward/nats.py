@@ -60,6 +60,7 @@ from mpqueue.forward.nats_retention import (
     find_weakness,
     has_capacity,
     message_size,
+    stores_subject,
 )
 from mpqueue.forward.nats_servers import Servers, find_unreadable
 from mpqueue.forward.record import Record, Source
@@ -255,6 +256,8 @@ class NatsSubject:
         stream's state, size limits and creation time for other methods.
         """
         found, self._created, leader, settings = await self._stream_info()
+        if not stores_subject(settings, self._subject):
+            raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
         config, self._state = found.config, found.state
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
@@ -735,6 +738,9 @@ class NatsSubject:
             reply = f"{self._inbox}.{self._batch_id}.{number}"
             await self._client.publish(self._subject, record.body, reply=reply, headers=fields)
         await self._answered.wait()
+        for ack in self._acks.values():
+            if (stream := ack.get("stream") or self._stream) != self._stream:
+                raise SinkUnavailable(f"the subject has moved from {self._stream} to {stream}")
         return self._acks
 
     def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:

@@ -48,6 +48,11 @@ _EXPLANATIONS = {
 }
 
 
+def stores_subject(config: Mapping[str, Any], subject: str) -> bool:
+    """Return whether the stream receives the messages that are published to a subject."""
+    return any(_matches(pattern, subject) for pattern in config.get("subjects") or ())
+
+
 def find_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
     """Describe why the sink cannot use the stream even with `allow_weak`, or return None."""
     if config.get("sealed") or config.get("no_ack"):

@@ -97,6 +97,7 @@ class RedisStream:
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         try:
+            self._primary.check_elected()
             found = self._client.xinfo_stream(self._key)
         except FAILURES as error:
             if "no such key" in str(error).lower():
@@ -127,6 +128,7 @@ class RedisStream:
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
         try:
+            self._primary.check_elected()
             connection.send_packed_command([b"".join(start + entries)])
             self.prefetch()
             accepted = int(connection.read_response())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import re
+import time
 from contextlib import closing
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode
@@ -30,6 +31,7 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
+_SENTINEL_CHECK_S = 1.0
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
     "redis-cli --cluster check"
@@ -105,16 +107,29 @@ class Primary:
         port = 26379 if self.topology == "sentinel" else 6379
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self._discovered: list[Address] = []
+        self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
+        self._asked_at = 0.0
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
         settings = dict(self._settings)
         if self.topology == "sentinel":
-            settings["host"], settings["port"] = self._ask_sentinels()
+            settings["host"], settings["port"] = self._elected = self._ask_sentinels()
         elif self.topology == "cluster":
             settings["host"], settings["port"] = self._ask_cluster(key)
         pool = redis.ConnectionPool(**settings)
         return redis.Redis(connection_pool=pool, single_connection_client=True)
+
+    def check_elected(self) -> None:
+        """Raise unless the sentinels still name the connected server. Ask at most once a second.
+
+        A primary that is cut off from the sentinels keeps accepting writes after they have replaced
+        it, and later discards them. A Redis Cluster node rejects such writes by itself.
+        """
+        if self.topology != "sentinel" or time.monotonic() - self._asked_at < _SENTINEL_CHECK_S:
+            return
+        if (found := self._ask_sentinels()) != self._elected:
+            raise SinkUnavailable(f"the sentinels have made {found[0]}:{found[1]} the primary")
 
     def _discovery_settings(self) -> dict[str, Any]:
         """Return the settings that also apply to sentinels and to other nodes of a cluster."""
@@ -127,13 +142,19 @@ class Primary:
         settings = {**self._discovery_settings(), **self._sentinel_login}
         group: Any = Sentinel(self._listed, sentinel_kwargs=settings)
         try:
-            return group.discover_master(self._master_name)  # type: ignore[no-any-return]
+            found: Address = group.discover_master(self._master_name)
         except (MasterNotFoundError, errors.ResponseError, errors.InvalidResponse):
             # The client's message does not distinguish the causes, and can contain the password.
             raise self._explain_no_master(group.sentinels) from None
         finally:
             for sentinel in group.sentinels:
                 sentinel.close()
+        # The client moves the sentinel that answered to the front. Keep that order, so that an
+        # unreachable sentinel does not delay every check.
+        connections = (each.connection_pool.connection_kwargs for each in group.sentinels)
+        self._listed = [(each["host"], each["port"]) for each in connections]
+        self._asked_at = time.monotonic()
+        return found
 
     def _explain_no_master(self, sentinels: list[Any]) -> SinkError:
         names: set[str] = set()

@@ -290,3 +290,44 @@ def test_dropping_a_partition_does_not_count_as_draining_the_table(
         forward_once(postgres.url, "--acked", "skip")
         client.execute(table)  # The choice has settled the drop, and the table is drained.
         forward_once(postgres.url)
+
+
+@pytest.mark.parametrize("moment", ["between batches", "during a batch"])
+def test_another_stream_cannot_confirm_items(
+    nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    """The subject moves to a stream that discards every message, and later moves back."""
+    from nats.aio.client import Client
+
+    async def move(js: Any) -> None:
+        await js.update_stream(name="mpq", subjects=["retired.>"], discard="new")
+        await js.add_stream(name="other", subjects=["mpq.>"], retention="interest")
+
+    async def move_back(js: Any) -> None:
+        await js.delete_stream("other")
+        await js.update_stream(name="mpq", subjects=["mpq.>"], discard="new")
+
+    async def interfere(client: Any, subject: str, body: bytes, **options: Any) -> None:
+        if body == b"2":
+            await move(client.jetstream())
+        await publish(client, subject, body, **options)
+        if body == b"2":
+            await client.jetstream().stream_info("other")
+            await move_back(client.jetstream())
+
+    def between() -> None:
+        if running.sent == 1 and moment == "between batches":
+            nats.call(move)
+
+    q, publish = open_queue(), Client.publish
+    q.put_many([b"1", b"2"])
+    running = Forwarder(q, open_sink(nats.url, create=True), batch=1, retry_timeout=0)
+    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable, match="subject") as raised:
+        if moment == "during a batch":
+            patch.setattr(Client, "publish", interfere)
+        running.run(once=True, heartbeat=between)
+    if moment == "between batches":
+        nats.call(move_back)
+    assert len(q) == 1, raised.value
+    Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
+    assert [record.body for record in nats.stored(q.uuid)] == [b"1", b"2"]

@@ -31,7 +31,7 @@ from clusters import (
 )
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
-from mpqueue.forward import Record, SinkUnavailable, Source, open_sink
+from mpqueue.forward import Forwarder, Record, SinkUnavailable, Source, open_sink
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -354,3 +354,43 @@ def test_redis_user_needs_only_the_documented_commands(
         for _ in range(2):
             q.put(b"item")
             assert "1 sent" in forward_once(redis.url.replace("//", "//minimal:word@"))
+
+
+class DeposedPrimary(Cluster):
+    """A sentinel and two primaries. The first keeps running after the sentinel names the second."""
+
+    def _start(self) -> None:
+        self.old, self.new = (self._own(RedisNode(self._port(), "")) for _ in range(2))
+        self.sentinel = self._own(RedisNode(self._port(), "", True))
+        self.url = (
+            f"redis+sentinel://:{PASSWORD}@{hosts([self.sentinel])}/main"
+            f"?sentinel_password={SENTINEL_PASSWORD}"
+        )
+        self.monitor(self.old)
+
+    def monitor(self, node: RedisNode) -> None:
+        self.sentinel.run("SENTINEL", "MONITOR", "main", "127.0.0.1", node.port, 1)
+        self.sentinel.run("SENTINEL", "SET", "main", "auth-pass", PASSWORD)
+
+
+@pytest.fixture
+def deposed() -> Iterator[DeposedPrimary]:
+    yield from run_server("redis", DeposedPrimary)
+
+
+def test_the_forwarder_leaves_a_primary_that_the_sentinels_have_replaced(
+    deposed: DeposedPrimary, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_over() -> None:
+        if running.sent == 1 and not done:
+            deposed.sentinel.run("SENTINEL", "REMOVE", "main")
+            deposed.monitor(deposed.new)
+            done.append(True)
+
+    monkeypatch.setattr("mpqueue.forward.redis_primary._SENTINEL_CHECK_S", 0, raising=False)
+    q, done = open_queue(), list[bool]()
+    q.put_many([b"1", b"2", b"3"])
+    running = Forwarder(q, open_sink(deposed.url), batch=1, on_warning=lambda text: None)
+    running.run(once=True, heartbeat=fail_over)
+    key = f"mpq:spool:{q.uuid}"
+    assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [1, 3]
