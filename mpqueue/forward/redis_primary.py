@@ -6,10 +6,11 @@ not reconnect by itself, because the sink has to check each server before writin
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode
 
@@ -114,7 +115,7 @@ class Primary:
         """Return a client with a single connection to the current primary for `key`."""
         settings = dict(self._settings)
         if self.topology == "sentinel":
-            settings["host"], settings["port"] = self._elected = self._ask_sentinels()
+            settings["host"], settings["port"] = self._elected = self._ask_sentinels(every=True)
         elif self.topology == "cluster":
             settings["host"], settings["port"] = self._ask_cluster(key)
         pool = redis.ConnectionPool(**settings)
@@ -128,7 +129,7 @@ class Primary:
         """
         if self.topology != "sentinel" or time.monotonic() - self._asked_at < _SENTINEL_CHECK_S:
             return
-        if (found := self._ask_sentinels()) != self._elected:
+        if (found := self._ask_sentinels(every=False)) != self._elected:
             raise SinkUnavailable(f"the sentinels have made {found[0]}:{found[1]} the primary")
 
     def _discovery_settings(self) -> dict[str, Any]:
@@ -138,19 +139,28 @@ class Primary:
         settings.pop("retry_on_timeout", None)
         return {**settings, "ssl": self._settings.get("connection_class") is redis.SSLConnection}
 
-    def _ask_sentinels(self) -> Address:
-        settings = {**self._discovery_settings(), **self._sentinel_login}
+    def _ask_sentinels(self, *, every: bool) -> Address:
+        """Return the primary. If `every` is true, ask all sentinels and use the newest answer."""
+        name, settings = self._master_name, {**self._discovery_settings(), **self._sentinel_login}
         group: Any = Sentinel(self._listed, sentinel_kwargs=settings)
         try:
-            found: Address = group.discover_master(self._master_name)
+            found: Address = group.discover_master(name)  # This moves its source to the front.
+            newest = -1
+            for sentinel in group.sentinels[: None if every else 1]:
+                with suppress(errors.RedisError, KeyError, TypeError):
+                    epoch = sentinel.sentinel_masters()[name]["config-epoch"]
+                    # Until a failover ends, its leader names the new primary only in this reply.
+                    host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
+                    if epoch > newest:
+                        newest, found = epoch, (os.fsdecode(host), int(port))
+                        group.sentinels.sort(key=lambda each: each is not sentinel)
         except (MasterNotFoundError, errors.ResponseError, errors.InvalidResponse):
             # The client's message does not distinguish the causes, and can contain the password.
             raise self._explain_no_master(group.sentinels) from None
         finally:
             for sentinel in group.sentinels:
                 sentinel.close()
-        # The client moves the sentinel that answered to the front. Keep that order, so that an
-        # unreachable sentinel does not delay every check.
+        # Ask the same sentinel first next time, so that an unreachable one causes no delay.
         connections = (each.connection_pool.connection_kwargs for each in group.sentinels)
         self._listed = [(each["host"], each["port"]) for each in connections]
         self._asked_at = time.monotonic()

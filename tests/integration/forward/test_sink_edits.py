@@ -11,6 +11,7 @@ import pytest
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
+from instruments import exhaustive
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 
@@ -292,7 +293,7 @@ def test_dropping_a_partition_does_not_count_as_draining_the_table(
         forward_once(postgres.url)
 
 
-@pytest.mark.parametrize("moment", ["between batches", "during a batch"])
+@pytest.mark.parametrize("moment", ["between batches", *exhaustive("during a batch")])
 def test_another_stream_cannot_confirm_items(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
@@ -321,8 +322,8 @@ def test_another_stream_cannot_confirm_items(
 
     q, publish = open_queue(), Client.publish
     q.put_many([b"1", b"2"])
-    running = Forwarder(q, open_sink(nats.url, create=True), batch=1, retry_timeout=0)
-    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable, match="subject") as raised:
+    running = Forwarder(q, open_sink(nats.url, create=True, timeout=10), batch=1, retry_timeout=0)
+    with monkeypatch.context() as patch, pytest.raises(SinkUnavailable) as raised:
         if moment == "during a batch":
             patch.setattr(Client, "publish", interfere)
         running.run(once=True, heartbeat=between)

@@ -394,3 +394,19 @@ def test_the_forwarder_leaves_a_primary_that_the_sentinels_have_replaced(
     running.run(once=True, heartbeat=fail_over)
     key = f"mpq:spool:{q.uuid}"
     assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [1, 3]
+
+
+def test_a_sentinel_that_missed_a_failover_is_overruled(
+    deposed: DeposedPrimary, q: mpqueue.Queue, forward_once: ForwardOnce
+) -> None:
+    newer = deposed._own(
+        RedisNode(
+            deposed._port(),
+            f"sentinel monitor main 127.0.0.1 {deposed.new.port} 1; "
+            f"sentinel auth-pass main {PASSWORD}; sentinel config-epoch main 1",
+            sentinel=True,
+        )
+    )
+    forward_once(deposed.url.replace("/main", f",{hosts([newer])}/main"))
+    key = f"mpq:spool:{q.uuid}"
+    assert [node.run("XLEN", key) for node in (deposed.old, deposed.new)] == [0, 1]

@@ -59,7 +59,7 @@ def test_a_restored_or_wiped_directory_is_rewritten(
         step = next(steps)
         if step == 0 and when != "stopped":
             damage()
-        if step == (1 if when == "idle" else 0):
+        if step == (2 if when == "idle" else 0):  # Step 1 comes just before the reconnection.
             assert when != "idle" or out.exists()
             q.put_many([] if when == "sealed" else [b"4"])
             q.seal()
