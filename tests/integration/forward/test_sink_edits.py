@@ -329,6 +329,7 @@ def test_another_stream_cannot_confirm_items(
         running.run(once=True, heartbeat=between)
     if moment == "between batches":
         nats.call(move_back)
+        assert "subject was removed" in str(raised.value)
     assert len(q) == 1, raised.value
     Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
     assert [record.body for record in nats.stored(q.uuid)] == [b"1", b"2"]
