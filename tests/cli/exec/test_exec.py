@@ -125,11 +125,40 @@ def test_deduplication_key_is_in_the_environment(tmp_path: Path) -> None:
     mpqueue.destroy(tmp_path / "queue")
 
 
-def test_body_is_passed_unchanged_on_stdin(rig: Rig) -> None:
+def test_a_read_loop_receives_every_line(rig: Rig) -> None:
+    rig.q.put_many([b"one", b"", b"two\nlines", b"ended\n", "\u00fc\tx".encode()])
+    rig.run("--", "sh", "-c", 'while read -r line; do echo "<$line>"; done >>ran')
+    assert rig.lines("ran") == ["<one>", "<>", "<two>", "<lines>", "<ended>", "<\u00fc\tx>"]
+
+
+@pytest.mark.parametrize("body", [b"a\0b", b"\x08\x01", b"caf\xe9"])
+def test_a_body_that_is_not_text_needs_an_explicit_format(rig: Rig, body: bytes) -> None:
+    rig.q.put_many([body, b"text"])
+    assert "--raw" in rig.run("--", "sh", "-c", "cat >>ran", code=9)
+    assert [letter[0] for letter in rig.dead_letters()] == [body]
+    rig.q.put(body)
+    rig.run("--lines", "--", "sh", "-c", "cat >>ran")
+    assert (rig.where / "ran").read_bytes() == b"text\n" + body + b"\n"
+
+
+def test_the_bodies_of_a_binary_codec_are_passed_unchanged(tmp_path: Path) -> None:
+    pytest.importorskip("msgspec")
+    with mpqueue.Queue(tmp_path / "queue", codec="msgpack") as q:
+        q.put_many([65, None])  # The body of 65 is b"A", which looks like text.
+        Rig(q, tmp_path).run("--", "sh", "-c", "cat >>ran")
+    assert (tmp_path / "ran").read_bytes() == b"A\xc0"
+
+
+@pytest.mark.parametrize("option", ["--batch=2", "--lines"])
+def test_raw_excludes_other_formats(rig: Rig, option: str) -> None:
+    assert "cannot be combined" in rig.run("--raw", option, "--", "cat", code=2)
+
+
+def test_raw_passes_the_body_unchanged(rig: Rig) -> None:
     big = bytes(range(256)) * 4096
     rig.q.put_many([b"", b"no newline", big, big], atomic=False)
     body = 'case $MPQUEUE_SEQ in 4) exit 0;; *) cat >"body$MPQUEUE_SEQ";; esac'
-    stderr = rig.run("--", "sh", "-c", body)  # The fourth command does not read stdin.
+    stderr = rig.run("--raw", "--", "sh", "-c", body)  # The fourth command does not read stdin.
     assert [(rig.where / f"body{n}").read_bytes() for n in (1, 2, 3)] == [b"", b"no newline", big]
     assert stderr == "mpqueue: 4 done, 0 failed attempts, 0 dead letters\n"
 
@@ -306,7 +335,7 @@ def test_the_path_may_come_from_the_environment(rig: Rig) -> None:
     command = ["sh", "-c", 'cat >took; echo "$@" >>took', "name", "-j", "--", "--help"]
     args = [*EXEC, "--until-empty", "--", *command]
     subprocess.run(args, env=environ, cwd=rig.where, check=True)
-    assert rig.lines("took") == ["x-j -- --help"]
+    assert rig.lines("took") == ["x", "-j -- --help"]
 
 
 @pytest.mark.parametrize("status", [126, 127])
@@ -360,7 +389,7 @@ def test_corrupt_item_is_skipped_and_sets_the_exit_code(rig: Rig) -> None:
     with (Path(rig.q.path) / layout.segment_name(record.generation)).open("r+b") as file:
         file.seek(record.offset + layout.FRAME_HEADER)
         file.write(b"!!!")
-    stderr = rig.run("--", "sh", "-c", "cat >>ran; echo >>ran", code=5)
+    stderr = rig.run("--", "sh", "-c", "cat >>ran", code=5)
     assert rig.lines("ran") == ["one", "three"]
     assert "2 done" in stderr
 

@@ -16,7 +16,7 @@ from mpqueue.cli.support import pipe_format
 
 __all__ = ["rig"]
 
-LINE = ["--", "sh", "-c", "cat; echo"]
+LINE = ["--", "cat"]
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ LINE = ["--", "sh", "-c", "cat; echo"]
     [
         (["exec", *LINE], False, 0),
         pytest.param(["exec", *LINE], True, 141, marks=pytest.mark.exhaustive),
-        pytest.param(["exec", "--", "cat"], False, 0, marks=pytest.mark.exhaustive),
+        pytest.param(["exec", "--raw", "--", "cat"], False, 0, marks=pytest.mark.exhaustive),
         (["work", "builtins:print", "-j1"], True, 141),
     ],
 )
@@ -114,13 +114,32 @@ def test_jobs_do_not_wait_for_an_ordinary_reader(rig: Rig) -> None:
     process = rig.start("--until-empty", "--", *command, stdout=subprocess.PIPE)
     assert process.stderr is not None
     assert [process.stderr.readline() for _ in range(3)] == [b"ran\n"] * 3
-    assert (process.communicate()[0], process.returncode, len(rig.q)) == (b"123", 0, 0)
+    assert (process.communicate()[0], process.returncode, len(rig.q)) == (b"1\n2\n3\n", 0, 0)
 
 
-def test_a_partly_read_batch_stays_queued(rig: Rig) -> None:
-    rig.q.put_many([b"1", b"2", b"3"])
-    assert "only 2 bytes" in rig.run("--batch", 3, "--", "sh", "-c", "read x", code=2)
-    assert len(rig.q) == 3
+@pytest.mark.parametrize(
+    ("command", "count", "size"),
+    [
+        ("true", 1, 1),
+        ("true", 2, 2_000_000),
+        ("read x", 3, 1),
+        ("head -n 2 /dev/stdin", 3, 1),
+        ("sed q", 3, 1),
+        ("head -c 4096", 8, 1023),
+    ],
+)
+def test_a_partly_read_batch_stays_queued(rig: Rig, command: str, count: int, size: int) -> None:
+    rig.q.put_many([b"x" * size] * count, atomic=False)
+    stderr = rig.run("--batch", 10, "--", "sh", "-c", f"{command} >/dev/null", code=2)
+    assert "without reading its whole batch" in stderr
+    assert len(rig.q) == count
+
+
+def test_a_batch_can_be_larger_than_a_pipe(rig: Rig) -> None:
+    bodies = [b"a" * 2_000_000, *[b"b" * 5000] * 300, b"", b"c" * 2_000_000]
+    rig.q.put_many(bodies, atomic=False)
+    rig.run("--batch", 1000, "--", "sh", "-c", "cat >ran")
+    assert (rig.where / "ran").read_bytes() == b"\n".join([*bodies, b""])
 
 
 @pytest.mark.parametrize("command", ["tac", "cat /dev/stdin"])
@@ -162,6 +181,6 @@ def test_an_unwritable_stdout_keeps_the_items_with_output_queued(
     rig: Rig, redirection: str
 ) -> None:
     rig.q.put_many([b"", b"output", b"more"])
-    argv = [*EXEC, rig.q.path, "--until-empty", "--max-attempts=1", "--", "cat"]
+    argv = [*EXEC, rig.q.path, "--until-empty", "--max-attempts=1", "--", "sed", "/^$/d"]
     done = subprocess.run(["sh", "-c", f'exec "$@" {redirection}', "sh", *argv], check=False)
     assert (done.returncode, len(rig.q), rig.dead_letters()) == (141, 2, [])

@@ -18,6 +18,9 @@ mpqueue exec jobs -j 4 --timeout 5m --backoff 10s,1m -- ./handle.sh
 # Environment variables describe the item.
 mpqueue exec jobs -- sh -c 'echo "$MPQUEUE_ID, attempt $MPQUEUE_ATTEMPT"'
 
+# Pass binary bodies unchanged.
+mpqueue exec images --raw -- ./thumbnail.sh
+
 # Pass up to 100 lines to each command, and exit when the queue is empty.
 mpqueue exec events --batch 100 --until-empty -- ./load.sh
 """
@@ -31,9 +34,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "command",
         metavar="CMD",
         nargs="*",
-        help="command to run with the item on stdin; a `while read` loop needs --lines to add a "
-        "newline. Exit status 0 acks the item, 75 retries it without counting an attempt, 65 or "
-        "100 dead-letters it, and 126 or 127 stops exec. Any other status is a failed attempt",
+        help="command to run with the item on stdin. Exit status 0 acks the item, 75 retries it "
+        "without counting an attempt, 65 or 100 dead-letters it, and 126 or 127 stops exec. Any "
+        "other status is a failed attempt",
     )
     arguments.add_count(
         parser,
@@ -46,11 +49,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_count(
         parser,
         "--batch",
-        "pass up to N ready items to each command, as lines unless another format is given; "
-        "a failed batch is split in half and retried (default: one item with no separator)",
+        "pass up to N ready items to each command, which must read all of them; a failed batch is "
+        "split in half and retried (default: one item)",
         type=arguments.int_range(1, BATCH_MAX),
     )
     framing.add_format(parser, None)
+    parser.add_argument(
+        "--raw",
+        action="store_true",
+        help="pass the exact bytes of the body (default: the body must be text, and a missing "
+        "final newline is added)",
+    )
     supervision.add_options(
         parser,
         on_timeout="send SIGTERM to a command's process group",
@@ -73,6 +82,11 @@ def run(args: argparse.Namespace) -> int:
     """
     if not args.command:
         raise exit_codes.UsageError("exec: no command given; use `mpqueue exec PATH -- CMD`")
+    if args.raw and (args.batch or args.format):
+        raise exit_codes.UsageError(
+            "exec: --raw cannot be combined with --batch or another format; use --frame u32 for a "
+            "batch of binary items"
+        )
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
     supervision.break_unwritable_stdout()

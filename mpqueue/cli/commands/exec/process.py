@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import os
@@ -16,9 +17,9 @@ from mpqueue._pool.capture import Capture
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
+from mpqueue.cli.commands.exec.batch_pipe import BatchPipe
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 
-_BLOCK = 4096
 PREFIX = b"MPQUEUE_H_"
 VARIABLES = ("ID", "SEQ", "ATTEMPT", "ENQUEUED_AT", "SOURCE", "KEY", "HEADERS", "COUNT")
 _NAMES = frozenset(f"MPQUEUE_{name}".encode() for name in VARIABLES)
@@ -68,35 +69,39 @@ class Command(Child):
         argv: list[str],
         reaper: ProcessReaper,
         items: Sequence[mpqueue.Item],
-        body: bytes | memoryview,
+        data: bytes | memoryview | list[bytes | memoryview],
         environ: Mapping[bytes, bytes],
         relay: StderrRelay,
         capture: bool,
     ) -> None:
-        """Start the process, or raise OSError. `capture` collects its stdout."""
+        """Start the process, or raise OSError. `capture` collects its stdout.
+
+        `data` is the input for a single item, or a list with the input for each item of a batch.
+        """
         self.items = items
         self._reaper = reaper
-        self.input_offset = 0
-        """The file offset at which the command left its stdin. `finish` sets it."""
-        self.last_item_offset = 0
-        """The offset of the last item in stdin."""
+        self.skipped_input = False
+        """Whether the command left part of its batch unread. `finish` sets it."""
         self.exited_at = math.inf
         """The monotonic time since which only subprocesses can keep stdout open."""
         self.reported = False
         """Whether the wait for those subprocesses has been reported."""
-        self._stdin = -1
+        self._batch: BatchPipe | None = None
         self.stdout: Capture | None = None
         self.pipe = relay.open_pipe()
         try:
             if capture:
                 self.stdout = Capture()
-            # Pass the input in an in-memory file, because writing to a pipe would block the
-            # supervisor if the command did not read its stdin.
-            with open(linux.anonymous_file("mpqueue-item"), "wb") as stdin:
-                stdin.write(body)
-                stdin.seek(0)
-                if len(items) > 1:
-                    self._stdin = os.dup(stdin.fileno())
+            with contextlib.ExitStack() as opened:
+                if isinstance(data, list):
+                    self._batch = BatchPipe(data)
+                    stdin = self._batch.reading
+                else:
+                    # A command need not read a single item, so an in-memory file is enough.
+                    file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
+                    file.write(data)
+                    file.seek(0)
+                    stdin = file.fileno()
                 self._process = subprocess.Popen(
                     argv,
                     stdin=stdin,
@@ -114,8 +119,8 @@ class Command(Child):
             relay.close_pipe(self.pipe)
             if self.stdout:
                 self.stdout.close()
-            if self._stdin >= 0:
-                os.close(self._stdin)
+            if self._batch:
+                self._batch.close()
             raise
         finally:
             os.close(self.pipe.writing)
@@ -140,16 +145,6 @@ class Command(Child):
         self.exited_at = min(self.exited_at, time.monotonic())
         return self.stdout.closed
 
-    def skipped_items(self) -> bool:
-        """Return whether the finished command stopped reading before the last item of its batch.
-
-        The command's stdin is a file, so the file offset shows how far the command has read. The
-        result is False if the offset is a multiple of the block size, because the command may then
-        have read everything in another way. For example, the offset stays 0 if the command uses
-        mmap or opens /dev/stdin, and `tac` reads the blocks in reverse order.
-        """
-        return self.input_offset % _BLOCK != 0 and self.input_offset <= self.last_item_offset
-
     def finish(self) -> int:
         """Reap the process and return its exit status, or the negated number of a fatal signal.
 
@@ -159,9 +154,7 @@ class Command(Child):
         if self.timed_out or self.canceled:
             self.signal(signal.SIGKILL)
         self.pipe.read()
-        if self._stdin >= 0:
-            self.input_offset = os.lseek(self._stdin, 0, os.SEEK_CUR)
-            os.close(self._stdin)
-            self._stdin = -1
+        if batch := self._batch:
+            self._batch, self.skipped_input = None, not batch.close()
         self._reaper.toggle(self.pid)
         return self._process.wait()

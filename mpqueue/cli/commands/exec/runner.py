@@ -13,6 +13,7 @@ import argparse
 import errno
 import math
 import os
+import re
 import signal
 import time
 from collections import deque
@@ -39,6 +40,9 @@ RETRY = (os.EX_TEMPFAIL,)
 REJECT = (os.EX_DATAERR, 100)
 CANNOT_RUN = (126, 127)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
+_BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
+# The control characters that do not occur in text, and the result of decoding invalid UTF-8.
+_NOT_TEXT = re.compile(r"[\x00-\x06\x0e-\x1a\x1c-\x1f\udc80-\udcff]")
 
 
 class RelayMonitor(ServiceMonitor):
@@ -83,6 +87,9 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
+        # The format of stdin. "text" is like "lines", but refuses to alter a binary body.
+        raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
+        self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
 
@@ -158,7 +165,6 @@ class Runner(Supervisor):
         else:
             variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
         parts = self._input(bodies)
-        stdin = parts[0] if len(parts) == 1 else b"".join(parts)
         environ = {**self._environ, **variables}
         self.deliveries.begin(items)
         try:
@@ -166,7 +172,7 @@ class Runner(Supervisor):
                 self._args.command,
                 self._reaper,
                 items,
-                stdin,
+                parts if self._args.batch else parts[0],
                 environ,
                 self._relay,
                 self.output.captures,
@@ -174,7 +180,6 @@ class Runner(Supervisor):
         except OSError as error:
             self._could_not_start(items, error)
             return
-        command.last_item_offset = len(stdin) - len(parts[-1])
         if self.policy.timeout is not None:
             command.deadline = time.monotonic() + self.policy.timeout
         self._running[command.pid] = command
@@ -182,8 +187,7 @@ class Runner(Supervisor):
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
         """Return the item's body, or dead-letter the item and return None if it is unusable.
 
-        An item is unusable if it cannot be decrypted or, with --batch, if its body contains the
-        separator of the format.
+        An item is unusable if it cannot be decrypted, or if the format cannot represent its body.
         """
         try:
             body = item.value
@@ -192,7 +196,11 @@ class Runner(Supervisor):
             self._relay.report(str(error))
             self.deliveries.reject(item, "cannot be decoded", None)
             return None
-        separator = framing.SEPARATORS.get(self._args.format or "lines")
+        if self._format == "text" and _NOT_TEXT.search(str(body, "utf-8", "surrogateescape")):
+            remedy = "use --raw to pass its exact bytes, or --lines to add a newline"
+            self.deliveries.reject(item, f"is not text ({remedy})", f"is not text ({remedy})")
+            return None
+        separator = framing.SEPARATORS.get(self._format)
         if self._args.batch is not None and separator is not None and separator in bytes(body):
             # The body contains the separator, so the command would read it as several items.
             reason = f"contains the batch separator {separator.decode()!r}"
@@ -201,15 +209,17 @@ class Runner(Supervisor):
         return body
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
-        """Return the parts of stdin: a single raw body, or each item in the requested format."""
-        form = self._args.format
-        if form is None and self._args.batch is None:
+        """Return the bytes that represent each item on stdin."""
+        if self._format == "raw":
             return list(bodies.values())
+        if self._format in ("text", "lines"):
+            # The shell's `read` fails at a line without a newline, so a loop would skip that line.
+            return [each if each[-1:] == b"\n" else bytes(each) + b"\n" for each in bodies.values()]
         # Include the codec name of an encrypted queue, so that `mpqueue import` refuses to store
         # the decrypted items in an unencrypted queue.
         codec = str(self.queue.options.codec)
         fields = {"codec": codec} if self._args.key_file else key_file.codec_field(codec)
-        encode = framing.encoder(form or "lines", self._locate, **fields)
+        encode = framing.encoder(self._format, self._locate, **fields)
         return [encode(item, bytes(body)) for item, body in bodies.items()]
 
     def _could_not_start(self, items: Items, error: OSError) -> None:
@@ -246,7 +256,7 @@ class Runner(Supervisor):
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
         outputs = command.stdout.finish() if command.stdout else []
-        if code == 0 and not (command.canceled or command.timed_out or command.skipped_items()):
+        if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
             self.deliveries.ack(items, outputs)
             return
         self.monitor.show_failed(outputs)
@@ -261,9 +271,8 @@ class Runner(Supervisor):
         elif code == 0:
             self._refuse_command(
                 items,
-                f"{self._args.command[0]} exited with status 0 after reading only "
-                f"{command.input_offset} bytes of its batch; make it read all of stdin, or omit "
-                "--batch",
+                f"{self._args.command[0]} exited with status 0 without reading its whole batch; "
+                "make it read all of stdin, or omit --batch",
             )
         elif code in RETRY:
             self.deliveries.postpone(items, None, cause)

@@ -1,0 +1,69 @@
+"""Pass a batch to a command through a pipe, and find out whether the command read all of it.
+
+Programs such as `head` read ahead into a buffer, so an empty pipe proves little. The last item is
+therefore written only after all other items have been read. A program that stops at an earlier
+item does not read again, so it leaves the last item unread.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import sys
+import termios
+import threading
+import time
+
+from mpqueue._util import linux
+
+_PIPE_MAX = 1 << 20  # The default limit for unprivileged users.
+_MIN_PAUSE_S, _MAX_PAUSE_S = 50e-6, 0.02
+
+
+class BatchPipe:
+    """A pipe that a thread fills with `parts`, one for each item. The command reads `reading`."""
+
+    def __init__(self, parts: list[bytes | memoryview]) -> None:
+        self.reading, writing = os.pipe()
+        os.set_blocking(writing, False)
+        with contextlib.suppress(OSError):  # The system limits the size.
+            linux.grow_pipe(writing, min(4 * max(map(len, parts)), _PIPE_MAX))
+        self._written = False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._write, args=(writing, parts), daemon=True)
+        self._thread.start()
+
+    def _unread(self) -> int:
+        return int.from_bytes(fcntl.ioctl(self.reading, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+    def _write(self, writing: int, parts: list[bytes | memoryview]) -> None:
+        with open(writing, "wb", buffering=0) as pipe:
+            # Up to half of a pipe's capacity can be lost to partly filled pages.
+            room = linux.pipe_size(writing) // 2
+            for number, part in enumerate(parts, 1):
+                # Wait until the whole item fits. If this process were killed during a partial
+                # write, the command would take the truncated item for the end of its input.
+                limit = 0 if number == len(parts) else max(0, room - len(part))
+                rest = memoryview(part)
+                while rest:
+                    if not self._wait(limit):
+                        return
+                    rest, limit = rest[pipe.write(rest) or 0 :], 0
+            self._written = True
+
+    def _wait(self, limit: int) -> bool:
+        """Wait until at most `limit` bytes are unread. Return False if close() is called first."""
+        start = time.monotonic()
+        while self._unread() > limit:  # The kernel has no event for data leaving a pipe.
+            if self._closing.wait(min(_MIN_PAUSE_S + (time.monotonic() - start) / 8, _MAX_PAUSE_S)):
+                return False
+        return True
+
+    def close(self) -> bool:
+        """Close the pipe, and return whether the whole batch was read."""
+        self._closing.set()
+        self._thread.join()
+        complete = self._written and not self._unread()
+        os.close(self.reading)
+        return complete
