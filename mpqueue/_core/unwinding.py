@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
-from mpqueue._util.call_stack import Stack, is_application, running_loop
+from mpqueue._util.call_stack import Stack, capture, is_application, running_loop
 from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -175,7 +175,10 @@ class _Forwarding:
         if instance is None:
             return self._method
         bound = MethodType(self._method, instance)
-        if (found := current()) is None:
+        found = current()
+        if (loop := running_loop()) and sys.modules["asyncio"].current_task(loop) is None:
+            found = done_callback(capture(1))[1] or found
+        if found is None:
             return bound
 
         @functools.wraps(bound)
@@ -194,6 +197,7 @@ def forwarding(method: F) -> F:
 
     Inside the method, `current()` returns that exception, even in another thread. Consider
     `finally: await asyncio.to_thread(q.task_done)`. The call runs in a thread that cannot see the
-    task's exception, but the expression `q.task_done` is evaluated in the task, which can.
+    task's exception, but the expression `q.task_done` is evaluated in the task, which can. The
+    same applies to the failure of a future whose done callback an event loop is running.
     """
     return cast(F, _Forwarding(method))

@@ -209,6 +209,30 @@ def test_a_done_callback_follows_its_future(q: Any, kind: str, outcome: str, exp
     assert left(q) == expected and q.unfinished_tasks == 1
 
 
+@pytest.mark.parametrize("route", ["executor", "task"])
+@pytest.mark.parametrize(
+    ("outcome", "expected"), [("done", (2, 0)), ("canceled", (3, 0)), ("failed", (2, 1))]
+)
+def test_a_done_callback_can_send_the_call_to_a_thread(
+    q: Any, route: str, outcome: str, expected: Any
+) -> None:
+    async def main() -> None:
+        def callback(_: object) -> None:
+            if route == "executor":
+                sent.set_result(loop.run_in_executor(None, q.task_done, value))
+            else:
+                sent.set_result(loop.create_task(asyncio.to_thread(q.task_done)))
+
+        loop, value = asyncio.get_running_loop(), await asyncio.to_thread(q.get)
+        future, sent = loop.create_future(), loop.create_future()
+        future.add_done_callback(callback)
+        end(future, outcome)
+        await asyncio.gather(future, await sent, return_exceptions=True)
+
+    asyncio.run(main())
+    assert left(q) == expected and q.unfinished_tasks == 2
+
+
 def test_a_done_callback_can_handle_the_failure(q: Any) -> None:
     q.get()
     future: Future[None] = Future()
