@@ -162,7 +162,8 @@ class WorkerPool(Generic[T]):
             The counts of this run.
 
         Raises:
-            WorkerStartError: The handler cannot be loaded, or the initializer failed.
+            WorkerStartError: The handler cannot be loaded, the initializer failed, or a job wrote
+                to a file that the pool's processes would overwrite.
             ConsumerBusy: Another consumer still held the role after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
                 stay queued.
