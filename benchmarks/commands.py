@@ -4,7 +4,6 @@
 startup of the interpreter. `export`, `import` and `get --jsonl` are compared with loops that only
 convert the same records between dicts and JSON lines in a file. Their startup time is excluded by
 subtracting the time of a run without items. The queues have the default durability.
-"unchecked import" validates nothing, so it is an upper bound for the rate of `import`.
 """
 
 from __future__ import annotations
@@ -79,22 +78,6 @@ def _loads(source: Path) -> float:
     return time.monotonic() - started
 
 
-def _unchecked_import(source: Path, path: Path) -> float:
-    """Time the least that an import can do in Python: decode each line and put it with its ID."""
-    decode, prefix = json.JSONDecoder().raw_decode, bytes(24)
-    with load("mpqueue").Queue(path, key_window=ITEMS) as q, open(source) as file:
-        claim, started = q._claim, time.monotonic()
-        for line in file:
-            record = decode(line)[0]
-            origin = prefix + int(record["id"].rpartition(":")[2]).to_bytes(8, "little")
-            metadata = origin, int(record["enqueued_at"] * 1e9), 0, record["attempts"], b""
-            claim(record["body"].encode(), None, 1.0, record["id"], None, metadata)
-        q.flush()
-        seconds = time.monotonic() - started
-    load("mpqueue").destroy(path)
-    return seconds
-
-
 def _transfer(directory: Path, items: int) -> dict[str, float]:
     """Export, import and drain `items` items, and return the duration of each step."""
     mpqueue = load("mpqueue")
@@ -112,7 +95,6 @@ def _transfer(directory: Path, items: int) -> dict[str, float]:
             raise RuntimeError(f"{items} items were put, but not all were imported and drained")
     mpqueue.destroy(first)
     mpqueue.destroy(second)
-    seconds["unchecked import"] = _unchecked_import(lines, second)
     return seconds
 
 
@@ -124,8 +106,8 @@ def _json_lines(options: harness.Options) -> harness.Report:
             row = rows.setdefault(name, harness.Row(name, []))
             row.rates.append(ITEMS / (seconds - startup[name]))
     report = harness.Report(f"JSON Lines, items of {len(BODY)} bytes", [*rows.values()])
-    for name in ("export", "get --jsonl", "import", "unchecked import"):
-        bare = "loads" if name.endswith("import") else "dumps"
+    for name in ("export", "get --jsonl", "import"):
+        bare = "loads" if name == "import" else "dumps"
         report.ratio(f"commands/{name}", f"{name} relative to json.{bare}", name, f"json.{bare}")
     return report
 

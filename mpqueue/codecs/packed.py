@@ -72,7 +72,6 @@ class Msgspec(Base, Generic[T]):
             label. Omit it if the type may evolve.
 
     Raises:
-        ImportError: The ``msgspec`` extra is not installed.
         ValueError: The format is unknown.
 
     Example::
@@ -90,10 +89,10 @@ class Msgspec(Base, Generic[T]):
         *,
         schema: str | bool | None = None,
     ) -> None:
-        msgspec = library("msgspec", "msgspec")
+        import msgspec  # Imported on demand, so that other codecs load faster.
+
         if format not in ("json", "msgpack"):
             raise ValueError(f"format must be 'json' or 'msgpack', got {format!r}")
-        library("msgspec." + format, "msgspec")
         part = getattr(msgspec, format)
         if schema is True:
             label = f":{fingerprint(type)}"

@@ -248,10 +248,10 @@ def test_extra_argument_prints_the_usage_of_the_subcommand(tmp_path: Path) -> No
     assert not os.path.exists(path)
 
 
-@pytest.mark.parametrize(
-    "field", ["seq", "id", "enqueued_at", "attempts", "headers", "body", "codec", "key", "other"]
-)
-def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(field: str) -> None:
+@pytest.mark.parametrize("body", [{"body": 'a "b"\n'}, {"body_base64": "/w=="}, {}], ids=str)
+def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(
+    body: dict[str, str],
+) -> None:
     def outcome(parse: Any, line: dict[str, Any]) -> object:
         try:
             return parse(json.dumps(line).encode())
@@ -262,7 +262,9 @@ def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(field: s
     ids = [f"{uuid}:{rest}" for rest in ("1:2", "01:2", "1:02", "1:-2", "1: 2", f"1:{10**19}")]
     values = [None, True, -1, 3, 1.5, 2**32, 1e30, "", "x", "\ud800", [], {"a": "b"}, {"a": 1}]
     line = {"seq": 2, "id": ids[0], "enqueued_at": 1.7e9 + 0.1, "attempts": 0, "headers": {}}
-    line["body"] = 'a "b"\n'
+    values += ["/w", "/w=", "/x==", "=", "====", "AAAA=", "AAAA====", "AA==AA==", "AAA\n", "_-A="]
+    values += [0, 2, 10**19, "k" * 1025, {"a": "b" * framing.HEADERS_MAX}, {"a": "\ud800"}]
     general = functools.partial(framing.parse_json_line, export_format._from_json)
-    for changed in (line | {field: value} for value in values + ids):
+    fields = [*line, "body", "body_base64", "codec", "key", "key_base64", "other"]
+    for changed in (line | body | {field: value} for field in fields for value in values + ids):
         assert outcome(export_format._from_line, changed) == outcome(general, changed), changed

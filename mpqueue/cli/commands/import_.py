@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import gc
 import itertools
-import json
 import re
 import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
+
+import msgspec
 
 import mpqueue
 from mpqueue._core.stall import Stall
@@ -152,11 +153,7 @@ def _max_item(path: str) -> int:
 
 
 def _identity(
-    id: bytes,
-    enqueued_at: float,
-    body: bytes,
-    headers: Mapping[str, str] | None,
-    location: bytes = b"",
+    id: str, enqueued_at: float, body: bytes, headers: Mapping[str, str] | None, location: str = ""
 ) -> bytes:
     """Return a deduplication key made of an exported item's ID, location, enqueue time and content.
 
@@ -165,8 +162,8 @@ def _identity(
     several with the same ID, and the hash of the body and headers tells those apart.
     """
     if headers:
-        body += json.dumps(headers, sort_keys=True).encode()
-    return b"%b@%b/%d/%d" % (id, location, int(enqueued_at * 1000), xxh64(body))
+        body += msgspec.json.encode(headers, order="sorted")
+    return f"{id}@{location}/{int(enqueued_at * 1000)}/{xxh64(body)}".encode()
 
 
 class _Importer:
@@ -205,7 +202,7 @@ class _Importer:
         self.done = 0
         self._put = 0
         self._waited = self._exceeded = False
-        self._uuids = tuple(uuid.encode() for uuid in queues.uuids(queues.meta(queue.path)))
+        self._uuids = queues.uuids(queues.meta(queue.path))
         self._warned: set[str] = set()
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
@@ -243,7 +240,7 @@ class _Importer:
 
     def _add_to_checksum(self, entries: Sequence[framing.Entry]) -> None:
         if entries:
-            data = b"\n".join([each.id + each.body for each in entries]) + b"\n"
+            data = b"\n".join([each.id.encode() + each.body for each in entries]) + b"\n"
             self._checksum = zlib.crc32(data, self._checksum)
             self._last = entries[-1]
 
@@ -277,13 +274,11 @@ class _Importer:
         claim, own, window = self._queue._claim, self._uuids, self._window
         codecs = (self._codec, None)
         for entry in entries:
-            body, headers, key, _, metadata, codec, location, _, identity = entry
-            if key or location or not identity or identity[:32] in own or codec not in codecs:
+            body, headers, key, _, metadata, codec, location, _, id = entry
+            if key or location or not id or id[:32] in own or codec not in codecs:
                 yield entry
                 continue
-            identity = _identity(
-                identity, metadata.enqueued_at / 1e9 if metadata else 0, body, headers
-            )
+            identity = _identity(id, metadata.enqueued_at / 1e9 if metadata else 0, body, headers)
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -356,7 +351,7 @@ class _Importer:
         qualified = identity + b"\0" + key
         used = self._claim_first(entry, [qualified, identity])
         if used != qualified:
-            self._warn(f"item {entry.id.decode()} was imported without its key, which is too long")
+            self._warn(f"item {entry.id} was imported without its key, which is too long")
         return used
 
     def _put_keyed(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
@@ -382,9 +377,7 @@ class _Importer:
             self.flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    _identity(
-                        each.id.encode(), enqueued_at, self._plaintext(each.body), each.headers
-                    )
+                    _identity(each.id, enqueued_at, self._plaintext(each.body), each.headers)
                     for each in view.items(unacked_only=False)
                     if each.key
                     # Also compute each identity with an enqueue time of 0, to match input lines
@@ -463,7 +456,7 @@ class _Importer:
             return "run the same command again, which skips the items that were already imported"
         if last.codec is None or not last.id:
             return by_count
-        seq = int((last.location or last.id).rpartition(b":")[2]) + 1
+        seq = int((last.location or last.id).rpartition(":")[2]) + 1
         return (
             f"{by_count}. If the input was an export in its original order, you can instead import "
             f"the output of `mpqueue export --from {seq}` without --skip"

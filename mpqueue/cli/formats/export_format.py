@@ -15,9 +15,10 @@ import re
 import struct
 import time
 from collections.abc import Iterator, Mapping
-from json.decoder import scanstring  # type: ignore[attr-defined]
 from math import floor
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from mpqueue._model import extension, layout
 from mpqueue.cli.formats import framing
@@ -28,22 +29,30 @@ KEY_WINDOW = 100_000
 
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
-_BODY = ', "body": "'
-_USUAL_START = re.compile(
-    r'\{"seq": [1-9]\d*, "id": "(([^:]{32}:\d+):([1-9]\d{0,18}))", '
-    r'"enqueued_at": ([1-8]\d{9}\.\d+), "attempts": (\d), '
-    rf'"headers": (\{{\}}{_BODY}|)',
-    re.ASCII,
-)
-_USUAL_END = re.compile(r'(?:, "codec": "([-+\w]+)")?\}', re.ASCII)
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
 _EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
 _SECONDS_MAX = (1 << 63) / 1e9
 _FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
-_DIGITS = {str(digit): digit for digit in range(10)}  # A lookup is faster than int().
 _pack_origin = struct.Struct("<24sQ").pack
 _new = tuple.__new__  # This is several times faster than calling a named tuple's class.
+
+
+class _OrdinaryLine(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The line that `export` writes for an item that has not been delayed, retried or moved."""
+
+    seq: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+    id: str
+    enqueued_at: Annotated[float, msgspec.Meta(ge=0, lt=_SECONDS_MAX)]
+    attempts: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+    headers: dict[str, str]
+    key: str | None = None
+    body: str | msgspec.UnsetType = msgspec.UNSET
+    body_base64: bytes | msgspec.UnsetType = msgspec.UNSET
+    codec: str | None = None
+
+
+_decode_ordinary = msgspec.json.Decoder(_OrdinaryLine).decode
 
 
 def encoder(form: str, locate: framing.Locator, codec: str) -> framing.Encoder:
@@ -100,46 +109,29 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
 def _from_line(line: bytes) -> framing.Entry | None:
     """Convert a line of an export to an entry. Return None if the line is blank.
 
-    A line that has only the usual fields, spelled as `export` writes them, is converted here for
-    speed. `_from_json` converts or rejects the others.
+    A valid `_OrdinaryLine` is converted here, because that is five times faster. `_from_json`
+    converts or rejects every other line.
     """
     try:
-        text = line.decode()
-        if start := _USUAL_START.match(text):
-            name, prefix, seq, at, attempts, no_headers = start.groups()
-            headers, end = (None, start.end()) if no_headers else _headers_at(text, start.end())
-            body, end = scanstring(text, end)
-            origin = _pack_origin(_packed_prefix(prefix), int(seq))
-            metadata = _new(framing.Metadata, (origin, _ns(float(at)), 0, _DIGITS[attempts], b""))
-            codec, id = _codec_in(text[end:]), name.encode()
-            fields = body.encode(), headers, None, None, metadata, codec, b"", None, id
+        item = _decode_ordinary(line)
+        prefix, _, seq = item.id.rpartition(":")
+        text, binary, headers, key = item.body, item.body_base64, item.headers or None, item.key
+        if (
+            seq == str(item.seq)
+            and (isinstance(text, str) ^ isinstance(binary, bytes))
+            and (headers is None or len(line) < framing.HEADERS_MAX)
+        ):
+            origin = _pack_origin(_packed_prefix(prefix), item.seq)
+            metadata = _new(
+                framing.Metadata, (origin, _ns(item.enqueued_at), 0, item.attempts, b"")
+            )
+            body = text.encode() if isinstance(text, str) else binary
+            checked = None if key is None else framing.checked_key(key.encode())
+            fields = body, headers, checked, None, metadata, item.codec, "", None, item.id
             return _new(framing.Entry, fields)
-    except (ValueError, RecursionError):
+    except (ValueError, msgspec.DecodeError):
         pass
     return framing.parse_json_line(_from_json, line)
-
-
-def _headers_at(text: str, start: int) -> tuple[dict[str, str], int]:
-    """Parse the headers object that begins at index `start` of an export line.
-
-    Return the headers and the index at which the body's text begins. Raise ValueError if the
-    headers are empty or invalid, or if the body does not follow them.
-    """
-    headers, end = framing.decode_prefix(text, start)
-    if not headers or framing.headers_problem(headers) or not text.startswith(_BODY, end):
-        raise ValueError(text)
-    return headers, end + len(_BODY)
-
-
-@functools.lru_cache(16)
-def _codec_in(end: str) -> str | None:
-    """Return the `codec` field, if any, from `end`, the part of an export line after the body.
-
-    Raise ValueError if `end` contains any other field.
-    """
-    if (found := _USUAL_END.fullmatch(end)) is None:
-        raise ValueError(end)
-    return found[1]
 
 
 @functools.lru_cache(256)
@@ -154,8 +146,8 @@ def _packed_prefix(prefix: str) -> bytes:
     return extension.pack_origin(name)[:-8]
 
 
-def _id_of(metadata: framing.Metadata) -> bytes:
-    return metadata.origin and extension.unpack_origin(metadata.origin).encode()
+def _id_of(metadata: framing.Metadata) -> str:
+    return extension.unpack_origin(metadata.origin) if metadata.origin else ""
 
 
 def _from_frame(frame: bytes) -> framing.Entry:
@@ -183,10 +175,10 @@ def _if_future(due_ns: int) -> int:
     return due_ns if due_ns > time.time_ns() else 0
 
 
-def _location(text: object) -> bytes:
+def _location(text: object) -> str:
     if not isinstance(text, str) or not _LOCATION.fullmatch(text):
         raise framing.InvalidEntry("has a location that is not UUID:SEQ")
-    return text.encode()
+    return text
 
 
 # ---- fields of a line ---------------------------------------------------------------------------

@@ -37,7 +37,7 @@ Encoder = Callable[[Any, bytes], bytes]
 Locator = Callable[[Any], str]
 
 _quote = json.encoder.encode_basestring
-decode_prefix = json.JSONDecoder().raw_decode
+_decode_prefix = json.JSONDecoder().raw_decode
 
 
 class Metadata(NamedTuple):
@@ -66,14 +66,14 @@ class Entry(NamedTuple):
     metadata: Metadata | None = None
     codec: str | None = None
     """The codec of the item's source queue, if known. `body` has already been decrypted."""
-    location: bytes = b""
+    location: str = ""
     """The source queue and sequence number, as "UUID:SEQ", if they differ from those in the ID."""
     body_codec: str | None = None
     """The codec that encoded `body`, if known.
 
     If only this field is set, and not `codec`, the item can also go into a queue of plain bytes.
     """
-    id: bytes = b""
+    id: str = ""
     """The text of the item ID that is packed in `metadata.origin`."""
 
     def delay(self, minimum: float | None = None) -> float | None:
@@ -173,7 +173,7 @@ def parse_json_line(parse: Callable[[Mapping[str, Any]], Entry], line: bytes) ->
     # json.loads() spends a third of its time on the encoding and the whitespace.
     try:
         text = line.decode()
-        value, end = decode_prefix(text)
+        value, end = _decode_prefix(text)
     except (ValueError, RecursionError):
         pass
     else:

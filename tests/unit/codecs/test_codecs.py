@@ -364,11 +364,10 @@ def test_unknown_codec_name_raises_a_helpful_error(name: str, message: str) -> N
 def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, make in {
         "msgpack": codecs.Msgpack,
-        "msgspec": lambda: codecs.Msgspec(Job),
         "zstandard": codecs.Zstd,
     }.items():
         monkeypatch.setitem(__import__("sys").modules, module, None)
-        with pytest.raises(ImportError, match=r"pip install 'mpqueue\[(msgpack|msgspec|zstd)\]'"):
+        with pytest.raises(ImportError, match=r"pip install 'mpqueue\[(msgpack|zstd)\]'"):
             make()
 
 
@@ -391,7 +390,6 @@ def test_optional_libraries_are_imported_lazily(
 
 
 def test_a_custom_comparison_does_not_hide_a_changed_value() -> None:
-    msgspec = pytest.importorskip("msgspec")
     fields = [("value", float | None)]
     reading = msgspec.defstruct("Reading", fields, namespace={"__eq__": lambda *_: True})
     with pytest.raises(ValueError, match="JSON"):
