@@ -131,7 +131,7 @@ def test_a_read_loop_receives_every_line(rig: Rig) -> None:
     assert rig.lines("ran") == ["<one>", "<>", "<two>", "<lines>", "<ended>", "<\u00fc\tx>"]
 
 
-@pytest.mark.parametrize("body", [b"a\0b", b"\x08\x01", b"caf\xe9"])
+@pytest.mark.parametrize("body", [b"\x08\x01", b"caf\xe9"])
 def test_a_body_that_is_not_text_needs_an_explicit_format(rig: Rig, body: bytes) -> None:
     rig.q.put_many([body, b"text"])
     assert "--raw" in rig.run("--", "sh", "-c", "cat >>ran", code=9)
@@ -141,8 +141,13 @@ def test_a_body_that_is_not_text_needs_an_explicit_format(rig: Rig, body: bytes)
     assert (rig.where / "ran").read_bytes() == b"text\n" + body + b"\n"
 
 
+def test_a_binary_file_is_passed_unchanged(rig: Rig) -> None:
+    rig.q.put(image := b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
+    rig.run("--", "sh", "-c", "cat >ran")
+    assert (rig.where / "ran").read_bytes() == image
+
+
 def test_the_bodies_of_a_binary_codec_are_passed_unchanged(tmp_path: Path) -> None:
-    pytest.importorskip("msgspec")
     with mpqueue.Queue(tmp_path / "queue", codec="msgpack") as q:
         q.put_many([65, None])  # The body of 65 is b"A", which looks like text.
         Rig(q, tmp_path).run("--", "sh", "-c", "cat >>ran")

@@ -57,8 +57,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--raw",
         action="store_true",
-        help="pass the exact bytes of the body (default: the body must be text, and a missing "
-        "final newline is added)",
+        help="pass the exact bytes of the body (default: add a missing final newline to text)",
     )
     supervision.add_options(
         parser,

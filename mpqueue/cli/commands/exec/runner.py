@@ -41,8 +41,14 @@ REJECT = (os.EX_DATAERR, 100)
 CANNOT_RUN = (126, 127)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
+_NUL = re.compile(b"\0")  # Unlike the `in` operator, a pattern can search a memoryview quickly.
 # The control characters that do not occur in text, and the result of decoding invalid UTF-8.
 _NOT_TEXT = re.compile(r"[\x00-\x06\x0e-\x1a\x1c-\x1f\udc80-\udcff]")
+
+
+def _is_ambiguous(body: bytes | memoryview) -> bool:
+    """Return whether a body is neither clearly text nor, by containing NUL, clearly binary."""
+    return not _NUL.search(body) and bool(_NOT_TEXT.search(str(body, "utf-8", "surrogateescape")))
 
 
 class RelayMonitor(ServiceMonitor):
@@ -87,7 +93,7 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        # The format of stdin. "text" is like "lines", but refuses to alter a binary body.
+        # The format of stdin. "text" is like "lines", but never alters a body that is not text.
         raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
@@ -196,7 +202,7 @@ class Runner(Supervisor):
             self._relay.report(str(error))
             self.deliveries.reject(item, "cannot be decoded", None)
             return None
-        if self._format == "text" and _NOT_TEXT.search(str(body, "utf-8", "surrogateescape")):
+        if self._format == "text" and _is_ambiguous(body):
             remedy = "use --raw to pass its exact bytes, or --lines to add a newline"
             self.deliveries.reject(item, f"is not text ({remedy})", f"is not text ({remedy})")
             return None
@@ -210,7 +216,7 @@ class Runner(Supervisor):
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
         """Return the bytes that represent each item on stdin."""
-        if self._format == "raw":
+        if self._format == "raw" or (self._format == "text" and _NUL.search(*bodies.values())):
             return list(bodies.values())
         if self._format in ("text", "lines"):
             # The shell's `read` fails at a line without a newline, so a loop would skip that line.
