@@ -216,7 +216,8 @@ class Runner(Supervisor):
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
         """Return the bytes that represent each item on stdin."""
-        if self._format == "raw" or (self._format == "text" and _NUL.search(*bodies.values())):
+        binary = self._format == "text" and any(map(_NUL.search, bodies.values()))
+        if self._format == "raw" or binary:
             return list(bodies.values())
         if self._format in ("text", "lines"):
             # The shell's `read` fails at a line without a newline, so a loop would skip that line.
