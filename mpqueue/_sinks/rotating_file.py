@@ -45,8 +45,7 @@ way. It can be found if it is still open, or if its name is that of F with a num
 It may be compressed. If none is found, the state of F decides:
 
 - F was emptied in place, or rotated while empty. If entries contain their positions, the caller
-  decides whether to reset P. Otherwise the lines of F count as lost, except for those that were
-  written again after F was last emptied. Each entry is thus repeated at most once.
+  decides whether to reset P. Otherwise the lines of F count as lost.
 - F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. It was rotated to an unknown place, and P is kept.
@@ -490,7 +489,7 @@ class RotatingFile:
                 self._rewind_emptied(self._rewind)
             found = line_files.read(self.path, line_files.summarize)
             if found and found.size and self._locate is not None:
-                self._move_back(self._locate(self._position, found.ending))
+                self._position = min(self._position, self._locate(self._position, found.ending))
         elif emptied and self._on_emptied is not None:
             # Save the open question first, because a later rotation would remove the evidence.
             self._inode, inode, self._undecided = 0, self._inode, True
@@ -500,20 +499,12 @@ class RotatingFile:
             self._inode, self._undecided = inode, False
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Move `position` back over the lines of an emptied file that were not repeated before."""
+        """Move `position` back over the lines of an emptied file."""
         self._warn(
             f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
-            "count as missing unless they were already rewritten; rotate the file by renaming it"
+            "count as missing; rotate the file by renaming it"
         )
-        last, repeated = self._position, self._start
-        if last > repeated:
-            self._compare_lines(0, self._head, b"", rewind)
-            self._position, self._start = max(self._position, repeated), last
-        self._lines = 0
-
-    def _move_back(self, position: Position) -> None:
-        if position < self._position:
-            self._position, self._start = position, (0, 0)
+        self._compare_lines(0, self._head, b"", rewind)
 
     def _was_emptied(self) -> bool:
         """Return whether the data file, of which there is no copy, was emptied and not rotated."""
@@ -637,7 +628,7 @@ class RotatingFile:
     def _compare_lines(self, lines: int, head: Head, ending: bytes, rewind: Rewind) -> None:
         if self._head.matches(head) and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-            self._move_back(rewind(self._position, lost, ending))
+            self._position = min(self._position, rewind(self._position, lost, ending))
         self._lines, self._head = lines, head
 
     # ---- The checkpoint file
@@ -670,8 +661,6 @@ class RotatingFile:
             self._start = saved.start_epoch, saved.start_seq
             if self._rewind is not None:
                 self._lines = saved.lines
-                if self._position != position:
-                    self._start = (0, 0)
             self._find_interrupted_batch(saved)
             self._resuming &= queue == self._queue
         if not self._resuming:

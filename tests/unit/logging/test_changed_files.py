@@ -297,8 +297,8 @@ def test_a_rotated_file_may_be_read_only(
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "2")
 
 
-def test_logd_repeats_the_records_of_an_emptied_log_only_once(spool: Path, out: Path) -> None:
-    for bodies, expected in [("01", "01"), ("2", "012"), ("3", "23"), ("", "3"), ("4", "4")]:
+def test_logd_rewrites_the_records_whenever_the_log_is_emptied(spool: Path, out: Path) -> None:
+    for bodies, expected in [("01", "01"), ("2", "012"), ("3", "0123"), ("", "0123")]:
         assert (_write(spool, out, bodies), _text(out)) == (exit_codes.OK, expected)
         os.truncate(out, 0)
 
