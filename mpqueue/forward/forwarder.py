@@ -11,6 +11,8 @@ I2  After an error, unconfirmed items are released without counting a delivery a
 I3  Records are sent in offset order, so a sink that has stored a record has also stored every
     record that was sent before it. When a delayed item becomes due, it is moved to the end of the
     queue and gets a new offset. See `mpqueue._sinks.offsets` for the case of a full queue.
+I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every connection, at regular
+    intervals, and before a run ends successfully.
 """
 
 from __future__ import annotations
@@ -37,9 +39,10 @@ from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records
 from mpqueue.forward.sink import RecordRefused, Sink, SinkChanged, SinkLost, SinkUnavailable
 
+# Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
 _IDLE_CHECK_S = 5.0
-"""Seconds between checks that an idle sink still has its last record. Lost records can be resent
-only while the queue's `retain` option keeps them, so a loss must be detected soon."""
+_BUSY_CHECK_S = 1.0
+_BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
 
 
 class Forwarder:
@@ -105,7 +108,7 @@ class Forwarder:
     _restored = False  # Whether check() found that the next run must decide to trust a backup.
     # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
     # always treated as one of them. After any other exception, the count stays in the state file,
-    # so that the next run reports it.
+    # so that the next run reports it. They stand for an orderly shutdown, so I4 applies to them.
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
@@ -158,6 +161,7 @@ class Forwarder:
         self._records = Records(self._offsets)
         self._backoff = Backoff()
         self._reached = False
+        self._connected = False  # The sink passed its checks, and has not failed since.
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -172,7 +176,8 @@ class Forwarder:
         """Take the consumer role and forward items until the queue is sealed and drained.
 
         The call can be interrupted at any point, for example by KeyboardInterrupt. The next run
-        resumes after the sink's last record.
+        resumes after the sink's last record. Before it returns, the call verifies that the sink is
+        still safe and has every confirmed record.
 
         Args:
             once: Return as soon as no item is ready.
@@ -200,7 +205,7 @@ class Forwarder:
             if hasattr(self._sink, "prefetch"):
                 self._sink.prefetch = feed.prefetch
             dead_before = self._queue.stats().dead_items - self.dead
-            reported = False
+            reported = self._connected = False
             try:
                 if file.state.unreported:
                     self.lost_is_exact = False
@@ -217,6 +222,13 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         self._forward(feed, file, once, heartbeat, interval)
+                except self._reported_after:
+                    if self._connected:
+                        # The interrupt may have left the state in memory half updated.
+                        file.close()
+                        file = self._open_state()
+                        self._check_before_stopping(file)
+                    raise
                 finally:
                     self._before_reporting()
                 reported = True
@@ -271,6 +283,18 @@ class Forwarder:
             inherited = found.bases and found.bases[-1].uuid
             return found.last or (offset_of(found.position) if inherited else None)
 
+    def _check_before_stopping(self, file: StateFile) -> None:
+        """Save the number of records that the sink lacks, without resending or retrying."""
+        file.save(file.state)  # Otherwise close() could not clear the counts that are reported.
+        reconciler = self._reconciler(file)
+        try:
+            with closing(self._sink):
+                reconciler.check()
+        except SinkUnavailable as error:
+            if isinstance(error, SinkChanged):
+                reconciler.save_missing(0)
+            self._warn(f"{self._sink.name}: the final check failed: {error}")
+
     def _open_state(self) -> StateFile:
         return StateFile(self._queue)
 
@@ -310,18 +334,29 @@ class Forwarder:
                 with reconciler.remembering_discards():
                     self._connect(reconciler, file)
                     feed.sequencer.resume_after(offset_of(file.ledger.sink))
-                    try:
+                    recent_until = time.monotonic() + _IDLE_CHECK_S
+                    with suppress(Sealed):
                         self._pump(feed, reconciler, once, heartbeat, interval)
-                    except Sealed:
-                        # No later run is likely, so check the sink once more. Only a new connection
-                        # is sure to reach the broker's current leader.
-                        self._connect(reconciler, file)
-                return
+                        if time.monotonic() < recent_until:  # Reconnecting slows a short run.
+                            with suppress(SinkUnavailable):
+                                reconciler.verify()
+                                return
+                    # Only a new connection is sure to reach the broker's current leader.
+                    resent = self.resent
+                    self._connect(reconciler, file)
+                break
             except SinkUnavailable as error:
+                self._connected = False
+                if isinstance(error, SinkChanged) and reconciler.has_connected:
+                    with reconciler.remembering_discards():
+                        reconciler.save_missing()
                 feed.release()
                 self._sink.close()
                 self._pause(error)
                 heartbeat()
+        if self.resent > resent:  # Do not retry, because the sink may lose the records every time.
+            with reconciler.remembering_discards():
+                reconciler.verify()
 
     def _pump(
         self,
@@ -332,7 +367,7 @@ class Forwarder:
         interval: float,
     ) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
-        checked_at, wait = time.monotonic(), timeout
+        checked_at, busy_check_s, wait = time.monotonic(), _BUSY_CHECK_S, timeout
         while True:
             heartbeat()
             try:
@@ -341,6 +376,13 @@ class Forwarder:
                 self.loss_events += 1
                 self._warn(str(error))
                 continue
+            now = time.monotonic()
+            if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
+                reconciler.verify()
+                checked_at = time.monotonic()
+                busy_check_s = max(_BUSY_CHECK_S, (checked_at - now) / _BUSY_CHECK_SHARE)
+                if batch is None:
+                    self._note_success()
             if batch is not None:
                 reconciler.verify_bases()
                 self._deliver(feed, reconciler, batch)
@@ -351,11 +393,6 @@ class Forwarder:
                 self._queue.flush()  # Raises Poisoned with the reason.
             if once and not feed.sequencer.await_postponed():
                 return
-            if time.monotonic() - checked_at >= _IDLE_CHECK_S:
-                checked_at = time.monotonic()
-                reconciler.verify_bases()
-                reconciler.verify_offset()
-                self._note_success()
             reconciler.sync()
             wait = timeout
 
@@ -419,10 +456,8 @@ class Forwarder:
             self._refusal = str(error)
             self._warn(f"{self._sink.name}: record {records[0].offset[1]}: {error}")
             return 0
-        except SinkUnavailable as error:
+        except SinkUnavailable:
             self._writes_failing = True
-            if isinstance(error, SinkChanged):
-                reconciler.save_missing()
             raise
         reconciler.confirm(records[accepted - 1].offset)
         self._note_success()
@@ -447,6 +482,7 @@ class Forwarder:
                     self.resent += accepted
                     batch = batch[max(1, accepted) :]  # A rejected record is counted as lost.
             reconciler.write_off()
+            self._connected = True
         finally:
             self.lost = self._reported_lost + file.state.unreported
             if file.state.unreported > unreported:

@@ -189,6 +189,7 @@ class LogWriter(Forwarder):
         self._state = StateFile(self._queue, LOGD_NAME)
         if self._start_over:
             self._clear_ledger()
+            self._start_over = False
         return self._state
 
     def _reconciler(self, file: StateFile) -> Reconciler:

@@ -1,6 +1,7 @@
 """The PostgreSQL sink, for libpq URLs such as `postgresql://USER@HOST/DATABASE`.
 
-If the URL lists several hosts, libpq connects to the first one that accepts writes.
+If the URL lists several hosts, libpq connects to the first one that accepts writes. That may be a
+former primary, so `last_offset()` checks that no other listed server of the cluster accepts writes.
 
 The table `mpq_message` holds the records of all queues, and `mpq_source` holds each queue's offset.
 Both are updated in one transaction. Readers can delete records without affecting the offset.
@@ -21,8 +22,9 @@ A row can be missing because a reader deleted it or because the database lost it
 the former only if the table is stored in the same files as at the last check. To detect a change,
 it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
 does making the table unlogged, which lets a crash empty it. If the files have changed and this
-queue's last row is missing, the operator decides whether to resend. No decision is needed if
-readers had already deleted all of the queue's rows at the last check, which the receipt also
+queue's last row is missing, the operator decides whether to resend. If the table is a different
+one, it must also have the row that was the queue's oldest at the last check. No decision is needed
+if readers had already deleted all of the queue's rows at the last check, which the receipt also
 records. A partition that was replaced counts as a change of the files, and dropping a partition
 does not count as draining the table. See `postgres_partitions`.
 
@@ -56,6 +58,7 @@ from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
+from mpqueue.forward.postgres_hosts import Server, check_only_primary, identify
 from mpqueue.forward.postgres_partitions import compare_partitions, has_dropped_rows
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -144,6 +147,7 @@ _PARTITIONS = (
     "FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
     "WHERE isleaf AND level > 0)"
 )
+_UNPARTITIONED = "(SELECT oid FROM pg_class WHERE oid = 'mpq_message'::regclass AND relkind = 'r')"
 # The text of a partition's bounds depends on these settings.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
 _ALL_FILES = (
@@ -177,10 +181,10 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
-# The low bits of a receipt hold a hash that identifies mpq_message. If the table had no rows of
-# this queue when the receipt was made, the next bits hold the sequence number of the sink offset.
-# The highest bits hold a summary of the partitions.
-_IDENTITY_BITS, _PARTITIONS_SHIFT = 32, 96
+# The low bits of a receipt hold a hash that identifies mpq_message. The next bits hold the sequence
+# number up to which readers had deleted all of this queue's rows. The highest bits hold a summary
+# of the partitions, or the OID of a table that is not partitioned.
+_IDENTITY_BITS, _PARTITIONS_SHIFT, _OID_SHIFT = 32, 96, 64
 _DRAINED_MASK = (1 << _PARTITIONS_SHIFT) - (1 << _IDENTITY_BITS)
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
@@ -233,7 +237,7 @@ class PostgresTables:
         self._warned = False
         self.receipt = 0
         self.unverified: list[str] = []
-        self._cluster = ""  # The system identifier, or "" if this user cannot read it.
+        self._server: Server
         self._location = b""  # The value of _LOCATION at the last check.
         self._acked: Callable[[], str | None]
         self._plain = False  # Whether _PLAIN was true at the last check.
@@ -255,12 +259,6 @@ class PostgresTables:
         with self._errors(), self._watchdog.limit():
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
             database = Postgres(self._session)
-            _, weakness = database.settings()
-            if weakness and not self._options.allow_weak:
-                raise SinkRefused(
-                    f"the database can lose a commit in a power cut: {weakness}, or pass "
-                    "--allow-weak"
-                )
             for table, columns in _TABLES.items():
                 if self._options.create:
                     reset = [_RESET] if table == "mpq_message" else []
@@ -270,11 +268,8 @@ class PostgresTables:
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
             self._check_access()
-            self._cluster, self.unverified = "", []
-            try:
-                query = "SELECT system_identifier::text FROM pg_control_system()"
-                self._cluster = str(int(self._session.execute(query).fetchone()[0]))
-            except (errors.ProgrammingError, errors.FeatureNotSupported):
+            self._server, self.unverified = identify(self._session), []
+            if not self._server.cluster:
                 self.unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
@@ -297,6 +292,13 @@ class PostgresTables:
                     "seq) ON mpq_message to the user, or pass --allow-weak"
                 ) from None
 
+    def _check_durability(self) -> None:
+        _, weakness = Postgres(self._session).settings()
+        if weakness and not self._options.allow_weak:
+            raise SinkRefused(
+                f"the database can lose a commit in a power cut: {weakness}, or pass --allow-weak"
+            )
+
     def _check_tables(self) -> None:
         """Raise SinkRefused if a table fails `_REQUIREMENTS` and `allow_weak` is not set."""
         if not self._options.allow_weak and (found := self._session.execute(_UNSAFE).fetchone()):
@@ -307,38 +309,37 @@ class PostgresTables:
     def _table_was_replaced(self, last: Offset) -> bool:
         """Update the receipt, and return whether a change of mpq_message may have lost unread rows.
 
-        The result is True if the table or its files have changed, unless the table still has this
-        queue's last row or had no rows of this queue at the previous check. `last` is the sink
-        offset, which must have been read before this call.
+        The module docstring gives the conditions. `last` is the sink offset, which must have been
+        read before this call.
         """
         previous = self.receipt
-        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
-        rows = "SELECT epoch, seq FROM mpq_message WHERE queue = %s"
+        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}, {_UNPARTITIONED}"
         try:
-            *found, has_rows, has_last = self._fetch_in_fixed_format(
-                # ORDER BY makes the server use the index instead of scanning other queues' rows.
+            *found, oid, oldest, has_last = self._fetch_in_fixed_format(
                 f"SELECT {where}, "
-                f"(SELECT true FROM ({rows} ORDER BY 1 DESC, 2 DESC LIMIT 1) AS r), "
+                "(SELECT seq FROM mpq_message WHERE queue = %s ORDER BY epoch, seq LIMIT 1), "
                 # Look for the last row with ONLY, which finds nothing in a partitioned table. A row
                 # in one partition would not prove that the other partitions are intact.
                 "EXISTS (SELECT FROM ONLY mpq_message WHERE (queue, epoch, seq) = (%s, %s, %s))",
                 [self._queue, self._queue, *last],
             )
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            *found, has_rows, has_last = self._fetch_in_fixed_format(f"SELECT {where}, true, false")
+            *found, oid, oldest, has_last = self._fetch_in_fixed_format(f"SELECT {where}, 0, false")
         # A SQL_ASCII database returns text as bytes.
         identity, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
         )
-        table = _native.xxh64(identity + self._cluster.encode()) >> 64 - _IDENTITY_BITS or 1
+        table = _native.xxh64(identity + self._server.cluster.encode()) >> 64 - _IDENTITY_BITS or 1
         summary, rest = divmod(max(previous, ~previous), 1 << _PARTITIONS_SHIFT)
         drained_at, known_table = divmod(rest, 1 << _IDENTITY_BITS)
         same, was_drained = known_table == table, drained_at == last[1]
         was_drained &= not has_dropped_rows(summary)
+        drained = max(0, last[1] if oldest is None else min(oldest - 1, last[1]))
+        kept_rows = has_last and (summary >> _OID_SHIFT == oid or drained <= drained_at)
         summary, replaced = compare_partitions(summary if same else 0, listing, was_drained)
-        drained = 0 if has_rows else max(0, last[1])
+        summary = oid << _OID_SHIFT if oid else summary
         self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
-        return bool(previous) and (replaced or not (same or was_drained or has_last))
+        return bool(previous) and (replaced or not (same or was_drained or kept_rows))
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -376,7 +377,11 @@ class PostgresTables:
         """Implement `Sink.last_offset`."""
         query = "SELECT epoch, next_seq FROM mpq_source WHERE queue = %s AND name = %s"
         with self._errors(), self._watchdog.limit():
+            self._check_durability()
             self._check_tables()
+        # This server has just answered, so another primary is not simply its successor.
+        check_only_primary(self._url, self._server, self._options.timeout_s)
+        with self._errors(), self._watchdog.limit():
             self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
@@ -396,7 +401,8 @@ class PostgresTables:
         epoch = batch[0].offset[0]
         if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
-        self.receipt &= ~_DRAINED_MASK
+        if (self.receipt & _DRAINED_MASK) >> _IDENTITY_BITS >= batch[0].offset[1]:  # A resend.
+            self.receipt &= ~_DRAINED_MASK
         stored: set[Offset] | None = None
         with self._errors():
             while True:

@@ -25,7 +25,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, NoReturn
@@ -145,6 +145,8 @@ class Reconciler:
         self._sink_is_new = False  # Whether the records being resent went to another destination.
         self.exact = not file.state.unreported
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
+        self.has_connected = False
+        """Whether the state file is known to describe this sink."""
         self.ledger = file.ledger
         if file.corrupt:
             warn(f"{queue.path}: the `{file.name}` file is corrupt, so the ledger is lost")
@@ -381,13 +383,15 @@ class Reconciler:
             self._apply(overtaken)
         file.save(file.state)
         file.sync()
+        self.has_connected = True
 
-    def verify_offset(self) -> None:
-        """Check that the sink offset is the one that the ledger expects, and save the receipt.
+    def verify(self) -> None:
+        """Run the sink's checks, compare its offset with the ledger, and save the receipt.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
         """
+        self.verify_bases()
         file = self._file
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         if position != self.ledger.sink:
@@ -396,16 +400,18 @@ class Reconciler:
         if receipt and receipt != file.state.receipt:
             file.save(file.state._replace(receipt=receipt))
 
-    def save_missing(self) -> None:
+    def save_missing(self, position: Position | None = None) -> None:
         """Save the number of records that a changed sink lacks, in case the run ends now.
 
-        If the sink offset cannot be read, any record may be missing.
+        `position` defaults to the sink offset. If that cannot be read, any record may be missing.
         """
-        file, position = self._file, 0
+        file = self._file
         try:
-            position = position_of(self._sink.last_offset()) or end_of(file.bases)
+            if position is None:
+                with suppress(SinkUnavailable):
+                    position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
-            file.save(file.state._replace(missing=self.ledger.count_missing(position)))
+            file.save(file.state._replace(missing=self.ledger.count_missing(position or 0)))
 
     def verify_bases(self) -> None:
         """Check that the sink still has the records that were sent before this queue was restored.

@@ -24,13 +24,7 @@ from redis import exceptions as errors
 from mpqueue._model.offset import Offset
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.sink import (
-    RecordRefused,
-    SinkChanged,
-    SinkOptions,
-    SinkRefused,
-    SinkUnavailable,
-)
+from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkOptions, SinkRefused
 
 _OVERHEAD = 1 << 16
 _NO_ID = b"0-0"
@@ -88,8 +82,8 @@ class RedisStream:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
                 self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
-            self._check_settings()
-            self._check_stream()
+            self._check_settings()  # The test write would not explain a wrong role.
+            self._check_writable()
             self._script = self._client.script_load(_ADD).encode()
         except FAILURES as error:
             raise sink_error(error) from None
@@ -98,6 +92,8 @@ class RedisStream:
         """Implement `Sink.last_offset`."""
         try:
             self._primary.check_elected()
+            self._check_settings()
+            self._check_expiry()
             found = self._client.xinfo_stream(self._key)
         except FAILURES as error:
             if "no such key" in str(error).lower():
@@ -128,7 +124,6 @@ class RedisStream:
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
         try:
-            self._primary.check_elected()
             connection.send_packed_command([b"".join(start + entries)])
             self.prefetch()
             accepted = int(connection.read_response())
@@ -146,13 +141,14 @@ class RedisStream:
             self._client.connection_pool.disconnect()
             self._client = None
 
-    def _check_stream(self) -> None:
-        """Raise if the stream cannot be written, or if it is set to expire without `allow_weak`."""
+    def _check_writable(self) -> None:
         try:
             self._client.register_script(_PROBE)(keys=[self._key])
         except errors.ResponseError as error:
             if "Invalid stream ID" not in str(error):
                 raise
+
+    def _check_expiry(self) -> None:
         try:
             expires = self._client.pttl(self._key) >= 0
         except errors.NoPermissionError:
@@ -177,7 +173,7 @@ class RedisStream:
             text = f"the server is a replica of {primary}"
             if self._primary.topology not in ("sentinel", "cluster"):
                 text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
-            raise SinkUnavailable(text)
+            raise SinkChanged(text)
 
     def _check_settings(self) -> None:
         """Check the server's role and its settings, and read its limit on the size of a body.

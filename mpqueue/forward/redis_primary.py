@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import random
 import re
-import time
 from contextlib import closing, suppress
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode
@@ -22,7 +21,7 @@ from redis.connection import parse_url
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel
 
-from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import SinkChanged, SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
 
 Address = tuple[str, int]
@@ -32,7 +31,6 @@ FAILURES = (errors.RedisError, errors.RedisClusterException)
 IS_SENTINEL = "the server is a Redis sentinel; use redis+sentinel://HOST:PORT/MASTER_NAME"
 IS_CLUSTER = "the server is a Redis Cluster node; use redis+cluster://HOST:PORT"
 
-_SENTINEL_CHECK_S = 1.0
 _CLUSTER_DOWN = (
     "the cluster is down because a slot has no primary; if no failover is in progress, run "
     "redis-cli --cluster check"
@@ -109,28 +107,29 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
-        self._asked_at = 0.0
+        # An unreachable sentinel delays every check, so checks use a shorter timeout.
+        self._brief = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), timeout_s / 5)
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
         settings = dict(self._settings)
         if self.topology == "sentinel":
-            settings["host"], settings["port"] = self._elected = self._ask_sentinels(every=True)
+            settings["host"], settings["port"] = self._elected = self._ask_sentinels()
         elif self.topology == "cluster":
             settings["host"], settings["port"] = self._ask_cluster(key)
         pool = redis.ConnectionPool(**settings)
         return redis.Redis(connection_pool=pool, single_connection_client=True)
 
     def check_elected(self) -> None:
-        """Raise unless the sentinels still name the connected server. Ask at most once a second.
+        """Raise unless the sentinels still name the connected server.
 
         A primary that is cut off from the sentinels keeps accepting writes after they have replaced
         it, and later discards them. A Redis Cluster node rejects such writes by itself.
         """
-        if self.topology != "sentinel" or time.monotonic() - self._asked_at < _SENTINEL_CHECK_S:
+        if self.topology != "sentinel":
             return
-        if (found := self._ask_sentinels(every=False)) != self._elected:
-            raise SinkUnavailable(f"the sentinels have made {found[0]}:{found[1]} the primary")
+        if (found := self._ask_sentinels(**self._brief)) != self._elected:
+            raise SinkChanged(f"the sentinels have made {found[0]}:{found[1]} the primary")
 
     def _discovery_settings(self) -> dict[str, Any]:
         """Return the settings that also apply to sentinels and to other nodes of a cluster."""
@@ -139,14 +138,14 @@ class Primary:
         settings.pop("retry_on_timeout", None)
         return {**settings, "ssl": self._settings.get("connection_class") is redis.SSLConnection}
 
-    def _ask_sentinels(self, *, every: bool) -> Address:
-        """Return the primary. If `every` is true, ask all sentinels and use the newest answer."""
+    def _ask_sentinels(self, **timeouts: float) -> Address:
+        """Ask all sentinels for the primary, and return the newest answer."""
         name, settings = self._master_name, {**self._discovery_settings(), **self._sentinel_login}
-        group: Any = Sentinel(self._listed, sentinel_kwargs=settings)
+        group: Any = Sentinel(self._listed, sentinel_kwargs=settings | timeouts)
         try:
             found: Address = group.discover_master(name)  # This moves its source to the front.
             newest = -1
-            for sentinel in group.sentinels[: None if every else 1]:
+            for sentinel in list(group.sentinels):
                 with suppress(errors.RedisError, KeyError, TypeError):
                     epoch = sentinel.sentinel_masters()[name]["config-epoch"]
                     # Until a failover ends, its leader names the new primary only in this reply.
@@ -163,7 +162,6 @@ class Primary:
         # Ask the same sentinel first next time, so that an unreachable one causes no delay.
         connections = (each.connection_pool.connection_kwargs for each in group.sentinels)
         self._listed = [(each["host"], each["port"]) for each in connections]
-        self._asked_at = time.monotonic()
         return found
 
     def _explain_no_master(self, sentinels: list[Any]) -> SinkError:

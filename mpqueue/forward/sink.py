@@ -60,7 +60,7 @@ class SinkUnavailable(SinkError):
 
 
 class SinkChanged(SinkUnavailable):
-    """A write has found that the sink is no longer as it last reported, so it may have lost data.
+    """The sink is no longer as it last reported or is not the only primary, so it may lack data.
 
     The forwarder calls `last_offset()` on the same connection and saves the number of missing
     records before it reconnects.
@@ -111,10 +111,16 @@ class Sink(Protocol):
     def last_offset(self) -> Offset | None:
         """Read the offset of the last record that the sink has stored for this queue.
 
+        This method must also check every property of the sink that can change while the connection
+        is open, such as its durability settings and its role. The forwarder calls it after
+        `open()`, at regular intervals, and before it reports success.
+
         Returns:
             The offset, or None if the sink has no offset for this queue.
 
         Raises:
+            SinkChanged: Another server may have replaced this one.
+            SinkRefused: The sink's settings can lose records.
             SinkUnavailable: The sink cannot be reached.
         """
 

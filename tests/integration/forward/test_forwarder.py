@@ -511,8 +511,9 @@ class Paper:
         self.name = url
         print(url, terms.create)
     def open(self, source): pass
-    def last_offset(self): return None
+    def last_offset(self): return getattr(self, "last", None)
     def write(self, batch):
+        self.last = batch[-1].offset
         print(*(record.body.decode() for record in batch))
         return len(batch)
     def close(self): pass

@@ -293,6 +293,27 @@ def test_dropping_a_partition_does_not_count_as_draining_the_table(
         forward_once(postgres.url)
 
 
+@pytest.mark.parametrize("change", ["newest rows", "all rows", "vacuum"])
+def test_a_new_table_must_have_the_oldest_unread_row(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, change: str
+) -> None:
+    swap = (
+        "CREATE TABLE new (LIKE mpq_message INCLUDING ALL); INSERT INTO new SELECT * FROM "
+        "mpq_message WHERE seq >= {}; DROP TABLE mpq_message; ALTER TABLE new RENAME TO mpq_message"
+    )
+    with postgres.client() as client:
+        client.execute("DROP TABLE IF EXISTS mpq_message")
+        open_queue().put_many([b"1", b"2", b"3"])
+        forward_once(postgres.url, "--create")
+        client.execute("DELETE FROM mpq_message WHERE seq = 1")
+        if change == "vacuum":
+            client.execute("VACUUM FULL mpq_message")
+        else:
+            forward_once(postgres.url)
+            client.execute(swap.format(3 if change == "newest rows" else 2))
+    forward_once(postgres.url, code=7 if change == "newest rows" else 0)
+
+
 @pytest.mark.parametrize("moment", ["between batches", *exhaustive("during a batch")])
 def test_another_stream_cannot_confirm_items(
     nats: Nats, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, moment: str

@@ -387,7 +387,8 @@ def test_the_forwarder_leaves_a_primary_that_the_sentinels_have_replaced(
             deposed.monitor(deposed.new)
             done.append(True)
 
-    monkeypatch.setattr("mpqueue.forward.redis_primary._SENTINEL_CHECK_S", 0, raising=False)
+    monkeypatch.setattr("mpqueue.forward.forwarder._BUSY_CHECK_S", 0)
+    monkeypatch.setattr("mpqueue.forward.forwarder._BUSY_CHECK_SHARE", float("inf"))
     q, done = open_queue(), list[bool]()
     q.put_many([b"1", b"2", b"3"])
     running = Forwarder(q, open_sink(deposed.url), batch=1, on_warning=lambda text: None)

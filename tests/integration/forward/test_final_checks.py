@@ -1,0 +1,175 @@
+"""The checks of a new connection also run between batches and before a run reports success."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from clusters import PASSWORD, PostgresPair, hosts, poll
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.cli import main
+from mpqueue.cli.support.exit_codes import Terminated
+from mpqueue.cli.support.sd_notify import Notifier
+from mpqueue.forward import Forwarder, SinkUnavailable, forwarder, open_sink
+from test_forwarder import MemorySink
+
+__all__ = ["forward_once"]  # a fixture
+
+
+def after_the_first_batch(action: Callable[[], object], *, terminate: bool = False) -> Any:
+    """Return a patch that calls `action` at the command's second heartbeat."""
+
+    def alive(*_: object) -> None:
+        if patched.call_count == 2:
+            action()
+            if terminate:
+                raise Terminated
+
+    patched = mock.Mock(side_effect=alive)
+    return mock.patch.object(Notifier, "alive", patched)
+
+
+def test_once_resends_what_the_sink_lost_after_the_last_batch(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    running = Forwarder(q, sink, on_warning=lambda text: None)
+    running.run(once=True, heartbeat=sink.records.clear)
+    assert (sink.bodies(), running.resent) == ([b"1", b"2"], 2)
+
+
+def test_a_long_run_ends_on_a_new_connection(open_queue: OpenQueue) -> None:
+    """An old connection can still lead to a server that the address no longer names."""
+    sink = MemorySink()
+    with mock.patch.object(forwarder, "_IDLE_CHECK_S", 0):
+        Forwarder(open_queue(), sink).run(once=True)
+    assert len(sink.opened) == 2
+
+
+@pytest.mark.parametrize("command", ["forward", "logd"])
+def test_sigterm_reports_what_the_sink_lost_after_the_last_batch(
+    open_queue: OpenQueue, tmp_path: Path, command: str
+) -> None:
+    def shorten() -> None:
+        os.truncate(file, file.read_bytes().index(b"\n") + 1)
+
+    q, file = open_queue(), tmp_path / "out"
+    words, once = [f"file:{file}"], "--once"
+    if command == "logd":
+        words, once = ["--file", str(file), "--raw"], "--until-empty"
+    q.put_many([b"1", b"2"])
+    with after_the_first_batch(shorten, terminate=True):
+        assert main([command, q.path, *words]) == 5
+    assert main([command, q.path, *words, once]) == 0
+    assert len(file.read_bytes().splitlines()) == 2
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Any]:
+    yield from run_server("redis")
+
+
+@pytest.fixture
+def redis(server: Any) -> Iterator[Any]:
+    yield server
+    with server.client() as client:
+        client.replicaof("NO", "ONE")
+        client.config_set("maxmemory-policy", "noeviction")
+
+
+def demote(redis: Any) -> None:
+    with redis.client() as client:
+        client.config_set("replica-read-only", "no")
+        client.replicaof("127.0.0.1", 1)
+
+
+@pytest.mark.parametrize(("terminate", "code"), [(False, 74), (True, 5)])
+def test_a_run_does_not_succeed_on_a_writable_redis_replica(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce, terminate: bool, code: int
+) -> None:
+    open_queue().put(b"1")
+    with after_the_first_batch(lambda: demote(redis), terminate=terminate):
+        text = forward_once(redis.url, "--retry-timeout=0s", code=code)
+    assert "is a replica" in text
+    assert "up to 1 still missing" in text
+
+
+@pytest.mark.parametrize(("change", "code"), [("role", 74), ("eviction", 7)])
+def test_a_busy_forwarder_notices_a_change_of_the_redis_server(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce, change: str, code: int
+) -> None:
+    def evict(redis: Any) -> None:
+        with redis.client() as client:
+            client.config_set("maxmemory-policy", "allkeys-lru")
+
+    q, action = open_queue(), demote if change == "role" else evict
+    q.put_many([b"1", b"2"])
+    with (
+        mock.patch.multiple(forwarder, create=True, _BUSY_CHECK_S=0, _BUSY_CHECK_SHARE=math.inf),
+        after_the_first_batch(lambda: action(redis)),
+    ):
+        forward_once(redis.url, "--batch=1", "--retry-timeout=0s", code=code)
+    assert len(q) == 1
+
+
+def test_forwarding_waits_while_two_postgres_servers_are_primaries(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for pair in run_server("postgres", PostgresPair):
+        new, old = pair.nodes
+        # Two addresses of one server are not two primaries.
+        listed = f"{hosts([old])},localhost:{old.port},{hosts([new])}"
+        url = f"postgresql://tester:{PASSWORD}@{listed}/postgres"
+        forward_once(url, "--create")
+        poll(lambda: pair._value(new, "SELECT count(*) FROM mpq_source"), Exception)  # noqa: B023
+        q.put_many([b"1", b"2"])
+        with after_the_first_batch(lambda: pair.fail_over(old)):  # noqa: B023
+            text = forward_once(url, "--batch=1", "--retry-timeout=0s", code=74)
+        assert f"both {hosts([old])} and {hosts([new])} accept writes" in text
+        q.put(b"3")
+        assert "accept writes" in forward_once(url, code=74)
+        assert q.qsize() >= 1
+        old.kill()
+        assert " 0 lost" in forward_once(url)
+        assert bodies(new, q) == [b"1", b"2", b"3"]
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
+@pytest.mark.parametrize("status", [200, 204, 302, 304, 500])
+def test_the_documented_curl_command_acks_only_after_a_success(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, status: int
+) -> None:
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_response(status)
+            self.end_headers()
+
+    guide = Path(__file__).parents[3] / "docs/howto/forward.md"
+    (quoted,) = re.findall("'exec:curl[^']*'", guide.read_text())
+    q: mpqueue.Queue = open_queue()
+    q.put(b"1")
+    monkeypatch.setenv("no_proxy", "*")
+    with HTTPServer(("127.0.0.1", 0), Handler) as http:
+        threading.Thread(target=http.handle_request, daemon=True).start()
+        url = shlex.split(quoted)[0].replace("https://example.net", f"127.0.0.1:{http.server_port}")
+        running = Forwarder(q, open_sink(url), retry_timeout=0)
+        if status < 300:
+            running.run(once=True)
+        else:
+            with pytest.raises(SinkUnavailable):
+                running.run(once=True)
+    assert len(q) == (status >= 300)
