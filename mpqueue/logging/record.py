@@ -2,67 +2,55 @@
 
 The logging process formats the message, so its arguments need not be serializable. Other attributes
 are stored as JSON values if possible, and as strings otherwise.
-
-The *source* of a record consists of the fields that identify its log statement, process and thread.
-Most records repeat a recent source, so the source is written first, and its conversions are cached.
 """
 
 from __future__ import annotations
 
 import copy
-import functools
 import json
 import logging
-import math
 import time
-from json.encoder import encode_basestring_ascii
-from operator import itemgetter
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from mpqueue import Item
 from mpqueue.codecs.plain import check_json_keys
 
 _OWN_NAME = "mpqueue.logging"
 
-_NULL = type(None)
-_FIELDS: dict[str, tuple[type, ...]] = {
-    "name": (str,),
-    "levelno": (int,),
-    "levelname": (str, _NULL),
-    "message": (str,),
-    "created": (float, int),
-    "msecs": (float, int, _NULL),
-    "relativeCreated": (float, int, _NULL),
-    "pathname": (str, _NULL),
-    "filename": (str, _NULL),
-    "module": (str, _NULL),
-    "lineno": (int, _NULL),
-    "funcName": (str, _NULL),
-    "process": (int, _NULL),
-    "processName": (str, _NULL),
-    "thread": (int, _NULL),
-    "threadName": (str, _NULL),
-    "taskName": (str, _NULL),
-    "exc_text": (str, _NULL),
-    "stack_info": (str, _NULL),
-}
-"""The fields and their types. Nullable fields may be omitted. An additional field, `extra`, holds
-the record's nonstandard attributes."""
-
-# The attributes of a decoded record. Copying this is faster than building a dict.
-_ABSENT: dict[str, Any] = dict.fromkeys([*_FIELDS, "msg", "args", "exc_info"])
-_TIMES = ("created", "msecs", "relativeCreated")
-_SOURCE = tuple(
-    name
-    for name in _FIELDS
-    if name not in (*_TIMES, "taskName", "message", "exc_text", "stack_info")
-)
-_source_of, _times_of = itemgetter(*_SOURCE), itemgetter(*_TIMES)
-_AFTER_SOURCE = b',"created":'
-_CACHED_SOURCES = 1024
-_CACHED_SOURCE_BYTES = 1024
-_KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_FIELDS, "asctime", "msg"}
 _CREATED_MAX = 253_402_300_799  # The end of the year 9999, the limit for formatting timestamps.
+_Finite = Annotated[float, msgspec.Meta(ge=-1e308, le=1e308)]  # msgspec would write NaN as null.
+
+
+class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The JSON object that represents a record. Its fields are named as in `logging.LogRecord`."""
+
+    name: str
+    levelno: int
+    levelname: str | None = None
+    pathname: str | None = None
+    filename: str | None = None
+    module: str | None = None
+    lineno: int | None = None
+    funcName: str | None = None
+    process: int | None = None
+    processName: str | None = None
+    thread: int | None = None
+    threadName: str | None = None
+    created: int | _Finite
+    msecs: int | _Finite | None = None
+    relativeCreated: int | _Finite | None = None
+    taskName: str | None = None
+    message: str
+    exc_text: str | None = None
+    stack_info: str | None = None
+    extra: Any = None
+    """The record's nonstandard attributes."""
+
+
+_STANDARD = tuple(name for name in _Fields.__struct_fields__ if name != "extra")
+_KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_STANDARD, "asctime", "msg"}
 
 _plain = logging.Formatter()
 
@@ -76,8 +64,8 @@ def _text(value: object) -> str:
 
 
 _encoder = json.JSONEncoder(separators=(",", ":"), default=_text, allow_nan=False)
-_decoder = json.JSONDecoder()
-_scan = _decoder.scan_once  # type: ignore[attr-defined]
+_encode_fields = msgspec.json.Encoder().encode
+_decode_fields = msgspec.json.Decoder(_Fields).decode
 
 
 def _as_json(values: dict[str, Any]) -> bytes:
@@ -127,82 +115,40 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
         Exception: Formatting the message failed. The original exception propagates.
     """
     known = vars(record)
-    fields: dict[str, Any] = {}
-    if (task := known.get("taskName")) is not None:
-        fields["taskName"] = task
+    values = known.copy()
+    values["extra"] = None
     if formatter is not None:
-        fields["message"] = formatter.format(copy.copy(record))
+        values["message"] = formatter.format(copy.copy(record))
+        values["exc_text"] = values["stack_info"] = None
     else:
-        fields["message"] = record.getMessage()
-        if record.exc_text:
-            fields["exc_text"] = record.exc_text
-        elif record.exc_info:
-            fields["exc_text"] = _plain.formatException(record.exc_info)
-        if record.stack_info is not None:
-            fields["stack_info"] = record.stack_info
-    if not _KNOWN.issuperset(known):
-        fields["extra"] = {name: known[name] for name in known if name not in _KNOWN}
+        values["message"] = record.getMessage()
+        if record.exc_info and not record.exc_text:
+            values["exc_text"] = _plain.formatException(record.exc_info)
+    # msgspec is several times faster than json, but it does not escape text and handles only the
+    # declared types.
     try:
-        start = _encode_source(_source_of(known)) + _encode_times(*_times_of(known))
-    except (KeyError, TypeError):  # The application has deleted or changed an attribute.
-        present = [name for name in (*_SOURCE, *_TIMES) if known.get(name) is not None]
-        return _as_json({name: known[name] for name in present} | fields)
-    if len(fields) == 1 and type(message := fields["message"]) is str:
-        return b'%b,"message":%b}' % (start, encode_basestring_ascii(message).encode())
-    return b"%b,%b" % (start, _as_json(fields)[1:])
+        body = _encode_fields(msgspec.convert(values, _Fields))
+    except (ValueError, msgspec.ValidationError):
+        body = b""
+    if not body or not body.isascii():
+        body = _as_json({name: values[name] for name in _STANDARD if values.get(name) is not None})
+    if _KNOWN.issuperset(known):
+        return body
+    extra = {name: known[name] for name in known if name not in _KNOWN}
+    return b"%b,%b" % (body[:-1], _as_json({"extra": extra})[1:])
 
 
-@functools.lru_cache(maxsize=_CACHED_SOURCES)
-def _encode_source(values: tuple[object, ...]) -> bytes:
-    """Return a JSON object without its closing brace. Raise TypeError for an unusual value."""
-    fields = {name: each for name, each in zip(_SOURCE, values, strict=True) if each is not None}
-    if not fields or not {str, int}.issuperset(map(type, fields.values())):
-        raise TypeError("only immutable values can be cached")
-    return _as_json(fields)[:-1]
-
-
-def _encode_times(created: Any, msecs: Any, relative: Any) -> bytes:
-    """Return the JSON fields for a record's times. Raise TypeError for an unusual value."""
-    are_floats = type(created) is type(msecs) is type(relative) is float
-    if not (are_floats and math.isfinite(created + msecs + relative)):
-        raise TypeError("the times are not finite floats")
-    return b',"created":%a,"msecs":%a,"relativeCreated":%a' % (created, msecs, relative)
-
-
-def _parse(body: bytes) -> dict[str, Any]:
-    """Parse a JSON object, or raise ValueError."""
+def _parse(body: bytes) -> _Fields:
+    """Parse and validate a record's JSON object, or raise ValueError."""
     try:
-        text = str(body, "utf-8")
-        # The scanner is faster, but it allows trailing data and rejects leading whitespace.
         try:
-            value, end = _scan(text, 0)
-        except StopIteration:
-            end = -1
-        if end != len(text):
-            value = _decoder.decode(text)
+            return _decode_fields(body)
+        except (ValueError, msgspec.DecodeError):  # Only json accepts lone surrogates and NaN.
+            return msgspec.convert(json.loads(str(body, "utf-8")), _Fields)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
-    if not isinstance(value, dict):
-        raise ValueError("the body is not a JSON object")
-    return value
-
-
-@functools.lru_cache(maxsize=_CACHED_SOURCES)
-def _decode_source(start: bytes) -> dict[str, Any] | None:
-    """Return a record's attributes with only its source set, or None if `start` is not a source."""
-    try:
-        source = _parse(start + b"}")
-    except ValueError:
-        return None
-    return _ABSENT | source if source and source.keys() <= set(_SOURCE) else None
-
-
-@functools.lru_cache(maxsize=64)
-def _check_types(types: tuple[type, ...]) -> None:
-    """Raise ValueError unless each of `types` is allowed for the corresponding `_FIELDS` entry."""
-    for (name, allowed), kind in zip(_FIELDS.items(), types, strict=False):
-        if kind not in allowed:
-            raise ValueError(f"{name} {'is missing' if kind is _NULL else 'has the wrong type'}")
 
 
 def decode(body: bytes) -> logging.LogRecord:
@@ -218,18 +164,10 @@ def decode(body: bytes) -> logging.LogRecord:
     Raises:
         ValueError: The body is not a valid log record.
     """
-    start, separator, rest = bytes(body).partition(_AFTER_SOURCE)
-    if separator and len(start) <= _CACHED_SOURCE_BYTES and (source := _decode_source(start)):
-        value = _parse(b'{"created":' + rest)
-    else:
-        source, value = _ABSENT, _parse(body)
+    fields = msgspec.structs.asdict(_parse(body))
+    extra = fields.pop("extra")
     # Bypass LogRecord.__init__(), which would record this process, not the sender.
     record = logging.LogRecord.__new__(logging.LogRecord)
-    extra = value.pop("extra", None)
-    fields = source | value
-    if len(fields) > len(_ABSENT):
-        fields = {name: fields[name] for name in _ABSENT}
-    _check_types(tuple(map(type, fields.values())))
     record.__dict__ = fields
     created = fields["created"]
     if not 0 <= created <= _CREATED_MAX:

@@ -155,7 +155,7 @@ def test_keys_that_collide_as_strings_keep_their_values(extra: object, expected:
     assert json.loads(encode(_record(extra=extra)))["extra"] == expected
 
 
-TEXT = st.sampled_from(["", "a", '","created":1}', ',"created":', "\udc80\n"])
+TEXT = st.sampled_from(["", "a", '","extra":1}', "\u00e9\u2028", "\udc80\n"])
 
 
 @given(
@@ -168,6 +168,7 @@ TEXT = st.sampled_from(["", "a", '","created":1}', ',"created":', "\udc80\n"])
                 "taskName": TEXT,
                 "msecs": st.sampled_from([None, 1, 1.5]),
                 "exc_text": st.just("Traceback"),
+                "extra": st.just({"a": 1}),
                 "nested": st.just({"a": 1, "created": 2}),
             },
         ),
@@ -175,24 +176,27 @@ TEXT = st.sampled_from(["", "a", '","created":1}', ',"created":', "\udc80\n"])
     )
 )
 @example([{"name": "a", "msg": "a", "nested": 1}, {"name": "a", "msg": "b"}])
-def test_cached_sources_do_not_change_a_record(changes: list[dict[str, object]]) -> None:
+def test_unusual_fields_round_trip(changes: list[dict[str, object]]) -> None:
     for change in changes:
         record = logging.makeLogRecord({"levelno": 20, "msecs": 1.0, **change})
         body = encode(record)
-        sorted_body = json.dumps(json.loads(body), sort_keys=True).encode()  # It has no source.
+        assert body.isascii()
+        sorted_body = json.dumps(json.loads(body), sort_keys=True).encode()
         copy = decode(body)
         assert vars(copy) == vars(decode(sorted_body))
         assert all(getattr(copy, name) == change[name] for name in change.keys() - {"msecs"})
-        copy.name = "changed by a filter"
-        assert decode(body).name == change["name"]
 
 
-def test_a_mutable_source_field_is_not_cached() -> None:
+@pytest.mark.parametrize("name", [Path("worker"), b"worker", float("nan")], ids=repr)
+def test_a_standard_field_of_another_type_becomes_a_string(name: object) -> None:
     record = _record("m")
-    record.threadName = name = Exception()  # Any hashable object whose text can change.
-    for text in ("first", "second"):
-        name.args = (text,)
-        assert decode(encode(record)).threadName == text
+    vars(record)["threadName"] = name
+    assert decode(encode(record)).threadName == str(name)
+
+
+@pytest.mark.parametrize("value", [2**70, -(2**63) - 1, 0.1 + 0.2, 1e-320, 1e22, 1.0])
+def test_numbers_keep_their_value_and_type(value: float) -> None:
+    assert repr(vars(decode(encode(_record("m", extra={"n": value}))))["n"]) == repr(value)
 
 
 @pytest.mark.parametrize("kind", [bytearray, memoryview])
