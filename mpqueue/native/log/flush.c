@@ -31,6 +31,7 @@
 #include <string.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/member.h"
@@ -224,7 +225,11 @@ static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t
     if (from >= boundary)
         return to;
     const uint64_t end = mpq_min64(boundary + chunk, segment->bytes);
-    mpq_redirty(segment, (to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), end);
+    const uint64_t unused = mpq_min64((to + MPQ_PAGE - 1) & ~(uint64_t)(MPQ_PAGE - 1), end);
+    /* These two hints replace a page fault for each page. */
+    mpq_segment_prefetch(segment, unused, end);
+    mpq_prefault_for_write(segment->io, segment->base + unused, end - unused);
+    mpq_redirty(segment, unused, end);
     return end;
 }
 
