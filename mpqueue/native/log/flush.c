@@ -46,7 +46,10 @@
 
 #define LEADER_TIMEOUT_MIN_NS (50 * MPQ_MS)
 #define CONTENTION_PUTS 64
-#define WRITE_AHEAD_BYTES (256u << 10)
+#define WRITE_AHEAD_BYTES (1u << 20)
+/* A flush that is larger than this is not extended, because writing its blocks twice would cost
+ * more than the journal commit. */
+#define SMALL_FLUSH_BYTES (64u << 10)
 /* The offset at which write_ahead() begins to flush whole chunks. A queue with only a few small
  * items never reaches it, and so does not flush unused space. */
 #define WRITE_AHEAD_START (MPQ_SEGMENT_FIRST + 2 * MPQ_PAGE)
@@ -219,7 +222,8 @@ static uint64_t write_ahead(struct mpq_segment *segment, uint64_t from, uint64_t
 {
     const uint64_t chunk =
         mpq_min64(WRITE_AHEAD_BYTES, segment->bytes / 2) & ~(uint64_t)(MPQ_PAGE - 1);
-    if (chunk == 0 || to <= from || to - from > chunk / 4 || to < WRITE_AHEAD_START)
+    if (chunk == 0 || to <= from || to - from > mpq_min64(chunk / 4, SMALL_FLUSH_BYTES) ||
+        to < WRITE_AHEAD_START)
         return to;
     const uint64_t boundary = to - (to - WRITE_AHEAD_START) % chunk;
     if (from >= boundary)
