@@ -329,11 +329,10 @@ class Reject(MpqueueError):
 
 
 class WorkerStartError(MpqueueError):
-    """A worker process could not start, so its pool stopped.
+    """A worker process could not start, so its pool stopped. The worker had not run any job.
 
     The process could not be created, could not load its handler or run its initializer, or died
-    while it was starting. This error is also raised when a job writes to a file that the worker
-    opened at startup, if other processes of the pool would overwrite that file.
+    while it was starting.
     """
 
 

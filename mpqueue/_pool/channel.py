@@ -47,7 +47,7 @@ _CLOSED = (
 )
 
 Kind = Literal[
-    "ready",  # `cause` is the worker's `shared_files.Paths` as JSON.
+    "ready",
     "start_failed",
     "finished",
     "failed",
@@ -56,7 +56,6 @@ Kind = Literal[
     "undecodable",
     "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
     "compressing",  # The worker has a compressed file open. `cause` is its path.
-    "wrote",  # The job wrote to a file that was opened at startup. `cause` is its path.
     "exiting",  # The worker has written its output, or `cause` says why it could not.
 ]
 

@@ -6,7 +6,6 @@ import contextlib
 import faulthandler
 import inspect
 import io
-import json
 import multiprocessing
 import os
 import pkgutil
@@ -20,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import completion, job, output, stray_errors
 from mpqueue._pool.channel import Report, WorkerEnd
-from mpqueue._pool.shared_files import StartupFiles
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util import uncommitted
 from mpqueue._util.signals import keep_exit_statuses
@@ -92,11 +90,8 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         stray_errors.install()
         stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
         _flush_stdout()
-        with contextlib.suppress(OSError):  # A lasting error makes the first job fail.
-            files.flush()  # Text that was written at startup must not count as a job's write.
-        startup = StartupFiles()
         end.end_output()
-        end.send(Report("ready", cause=json.dumps(startup.paths)))
+        end.send(Report("ready"))
         pid = os.getpid()
         retries.job_id = lambda: job.running[1] if job.running else ""
         stdlib_compat.pool_queue = application.queue.uuid
@@ -107,7 +102,7 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
             and end.is_deadlocked(progress)
         )
         try:
-            _run_jobs(end, application.queue._bound_codec, handler, loop, files, startup)
+            _run_jobs(end, application.queue._bound_codec, handler, loop, files)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -125,7 +120,6 @@ def _run_jobs(
     handler: Callable[..., Any],
     loop: _Loop,
     files: output.OpenFiles,
-    startup: StartupFiles,
 ) -> None:
     pid, first = os.getpid(), True
     for position, record in end.jobs():
@@ -152,8 +146,6 @@ def _run_jobs(
                 raise stray_errors.errors[0]
             uncommitted.refuse_uncommitted(before)
             files.flush()
-            for path in startup.newly_written() if startup.paths else ():
-                end.send(Report("wrote", cause=path))
             # Searching the heap for compressed files is slow, so search only after the first job or
             # after a job that left a file open.
             if (first or files.left_open) and (path := output.compressed_file()):

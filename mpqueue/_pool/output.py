@@ -51,7 +51,7 @@ _used_streams: dict[int, Any] = {}
 """The supervisor's pipes and sockets that this worker has written to, by object ID."""
 
 
-def find_files(wanted: Callable[[Any], bool]) -> list[Any]:
+def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
     """Search the heap for the open, writable file objects for which `wanted` returns true.
 
     Objects that gc.freeze() has frozen are not found.
@@ -64,14 +64,14 @@ def find_files(wanted: Callable[[Any], bool]) -> list[Any]:
     return found
 
 
-def is_plain(file: Any) -> bool:
+def _is_plain(file: Any) -> bool:
     """Return whether `file` has only the layers that the built-in open() creates."""
     binary = file.buffer if type(file) is io.TextIOWrapper else file
     return type(binary.raw if type(binary) in _BUFFERED else binary) is io.FileIO
 
 
 def _is_regular(file: Any) -> bool:
-    return is_plain(file) and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+    return _is_plain(file) and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
 
 
 def _is_output(file: Any) -> bool:
@@ -79,7 +79,7 @@ def _is_output(file: Any) -> bool:
 
     Other pipes and sockets are excluded, because flushing them could block.
     """
-    if not is_plain(file):
+    if not _is_plain(file):
         return False
     found = os.fstat(file.fileno())
     return stat.S_ISREG(found.st_mode) or os.path.samestat(found, os.fstat(1))
@@ -87,16 +87,7 @@ def _is_output(file: Any) -> bool:
 
 def output_files() -> Files:
     """Return this process's buffered file objects that write to a regular file or to stdout."""
-    return [weakref.ref(file) for file in find_files(_is_output) if type(file) is not io.FileIO]
-
-
-def compressors() -> list[Any]:
-    """Return the compressed files and ZIP archives that are open for writing."""
-    found = find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
-    if zipfile := sys.modules.get("zipfile"):
-        archives = find_instances(lambda kind: issubclass(kind, zipfile.ZipFile))
-        found += [each for each in archives if each.fp and each.mode != "r"]
-    return found
+    return [weakref.ref(file) for file in _find_files(_is_output) if type(file) is not io.FileIO]
 
 
 def compressed_file() -> str:
@@ -104,10 +95,14 @@ def compressed_file() -> str:
 
     Such a file is incomplete until it is closed.
     """
-    for file in compressors():
+    found = _find_files(lambda file: type(file).__module__.partition(".")[0] in _COMPRESSORS)
+    if zipfile := sys.modules.get("zipfile"):
+        archives = _find_instances(lambda kind: issubclass(kind, zipfile.ZipFile))
+        found += [each.fp for each in archives if each.fp and each.mode != "r"]
+    for file in found:
         # A compressor that writes to memory has no descriptor.
         with contextlib.suppress(AttributeError, OSError):
-            return linux.descriptor_path(getattr(file, "fp", file).fileno())
+            return linux.descriptor_path(file.fileno())
     return ""
 
 
@@ -227,7 +222,7 @@ def _is_stateful(kind: type) -> bool:
     return hasattr(kind, "close") and not _STATEFUL.isdisjoint(modules)
 
 
-def find_instances(wanted: Callable[[type], bool]) -> list[Any]:
+def _find_instances(wanted: Callable[[type], bool]) -> list[Any]:
     """Search the heap for the objects that are not frozen and whose class is `wanted`."""
     objects = gc.get_objects()
     kinds = {id(type(each)): type(each) for each in objects}  # A class may be unhashable.
@@ -296,7 +291,7 @@ def before_fork() -> tuple[Files, list[Any]]:
     ignored.
     """
     flushed, shared = [], []
-    for file in find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
+    for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
             if _is_stateful(type(_layers(file)[-1])):
                 shared.append(file)
@@ -343,7 +338,7 @@ def finalize(inherited: Files, needed: object) -> list[str]:
     The objects that `needed` refers to stay usable. Return a description of each step that failed.
     """
     # Flush regular files first, because the worker is killed if a later step takes too long.
-    failures = _flush_each(find_files(_is_regular))
+    failures = _flush_each(_find_files(_is_regular))
     threading._shutdown()  # type: ignore[attr-defined]
     failures += _run_exit_functions()
     failures += _run_finalizers(needed)
@@ -356,7 +351,7 @@ def _run_finalizers(needed: object) -> list[str]:
     """Finalize the worker's objects, each before those that it uses, and then flush its files."""
     seen: set[int] = set()
     _inner_first([needed, sys.stderr], seen)
-    found = find_instances(lambda kind: hasattr(kind, "__del__"))
+    found = _find_instances(lambda kind: hasattr(kind, "__del__"))
     # Move buffers and other private objects to the end of the list. Within a reference cycle,
     # objects that are later in the list are finalized later. A GzipFile is in a cycle with its
     # buffers, and they must stay open until it has been closed.
@@ -374,7 +369,7 @@ def _run_finalizers(needed: object) -> list[str]:
                 _call_finalizer(each)
                 continue
             with contextlib.suppress(AttributeError, ValueError):  # The file is already closed.
-                if not is_plain(each) and each.writable():
+                if not _is_plain(each) and each.writable():
                     each.close()  # The finalizer of a file would ignore any error.
         except OSError as error:
             name = getattr(each, "name", type(each).__name__)
@@ -386,7 +381,7 @@ def _run_finalizers(needed: object) -> list[str]:
             if _package(each) != "asyncio" and not isinstance(error, Warning):
                 kind = type(each).__name__
                 failures.append(f"the finalizer of {kind} raised {type(error).__name__}")
-    failures += _flush_each(find_files(is_plain))
+    failures += _flush_each(_find_files(_is_plain))
     return failures
 
 

@@ -162,8 +162,7 @@ class WorkerPool(Generic[T]):
             The counts of this run.
 
         Raises:
-            WorkerStartError: The handler cannot be loaded, the initializer failed, or a job wrote
-                to a file that the pool's processes would overwrite.
+            WorkerStartError: The handler cannot be loaded, or the initializer failed.
             ConsumerBusy: Another consumer still held the role after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
                 stay queued.

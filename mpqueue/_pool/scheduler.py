@@ -14,7 +14,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import pickle
 import select
@@ -29,7 +28,6 @@ from mpqueue._pool.channel import BATCH_MAX, Report
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
-from mpqueue._pool.shared_files import SharedFiles
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Worker
@@ -46,11 +44,6 @@ KILLED_STARTS = 10
 _SLOW_EXIT = (
     "it was killed because it did not exit in time; check its threads and atexit functions, or "
     "increase the grace period"
-)
-_SHARED_FILE = (
-    "a job wrote to {}, which several processes of the pool open at startup, so they would "
-    "overwrite each other's output. The job stays queued. Append to a plain file with mode 'a', "
-    "or give each worker its own file, for example with os.getpid() in the name"
 )
 _SLOW_SUBPROCESSES = (
     "its subprocesses were killed because they did not exit in time; stop them in an atexit "
@@ -83,8 +76,6 @@ class Scheduler(Supervisor):
         self._options = options
         self._workers: list[Worker] = []
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
-        self._shared = SharedFiles(options.processes)
-        self._overwriting = False  # Whether a job has written to a shared file.
         self._batch_size = 1
         self._killed_starts = 0
         self._stopped_at = math.inf
@@ -93,7 +84,7 @@ class Scheduler(Supervisor):
         return [worker for worker in self._workers if worker.working]
 
     def ready(self) -> bool:
-        return not self._shared.undecided and any(worker.ready for worker in self._workers)
+        return any(worker.ready for worker in self._workers)
 
     def poll_targets(self) -> Iterator[PollTarget]:
         for worker in self._workers:
@@ -193,13 +184,6 @@ class Scheduler(Supervisor):
             if report.kind == "ready":
                 worker.ready, self._killed_starts = True, 0
                 self.output.submit((), worker.outputs(1))
-                self._shared.add_worker(json.loads(report.cause))
-                if self._shared.undecided and self._options.processes == 1:
-                    worker.tasks_left = 0  # Replace the worker, to see which files the next opens.
-            elif report.kind == "wrote":
-                if report.cause in self._shared.paths:
-                    self._overwriting = True
-                    self.stop(WorkerStartError(_SHARED_FILE.format(report.cause)))
             elif report.kind == "start_failed":
                 error = WorkerStartError(report.cause)
                 if report.details:
@@ -241,11 +225,7 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            outputs = worker.outputs(len(items))
-            if self._overwriting:
-                self.deliveries.release(items)
-            else:
-                self.deliveries.ack(items, outputs)
+            self.deliveries.ack(items, worker.outputs(len(items)))
 
     def _settle(self, item: Any, report: Report) -> None:
         if report.kind == "failed":

@@ -40,7 +40,7 @@ class Archive:
 def connect():
     global out, packed, scratch, archive
     archive = Archive()
-    out, packed = open("out", "a"), gzip.open("packed", "at")
+    out, packed = open("out", "a"), gzip.open("packed", "wt")
     scratch = tempfile.TemporaryDirectory(prefix="scratch", dir=".")
     atexit.register(print, "worker exit")
 
