@@ -125,10 +125,10 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
         if record.exc_info and not record.exc_text:
             values["exc_text"] = _plain.formatException(record.exc_info)
     # msgspec is several times faster than json, but it does not escape text and handles only the
-    # declared types.
+    # declared types, without their subclasses.
     try:
         body = _encode_fields(msgspec.convert(values, _Fields))
-    except (ValueError, msgspec.ValidationError):
+    except (TypeError, ValueError, msgspec.ValidationError):
         body = b""
     if not body or not body.isascii():
         body = _as_json({name: values[name] for name in _STANDARD if values.get(name) is not None})

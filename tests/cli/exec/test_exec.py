@@ -131,7 +131,7 @@ def test_a_read_loop_receives_every_line(rig: Rig) -> None:
     assert rig.lines("ran") == ["<one>", "<>", "<two>", "<lines>", "<ended>", "<\u00fc\tx>"]
 
 
-@pytest.mark.parametrize("body", [b"\x08\x01", b"caf\xe9"])
+@pytest.mark.parametrize("body", [b"\x08*", b"\0\0line", b"caf\xe9"])
 def test_a_body_that_is_not_text_needs_an_explicit_format(rig: Rig, body: bytes) -> None:
     rig.q.put_many([body, b"text"])
     assert "--raw" in rig.run("--", "sh", "-c", "cat >>ran", code=9)

@@ -202,3 +202,11 @@ def test_numbers_keep_their_value_and_type(value: float) -> None:
 @pytest.mark.parametrize("kind", [bytearray, memoryview])
 def test_any_buffer_can_be_decoded(kind: type) -> None:
     assert decode(kind(encode(_record("m")))).getMessage() == "m"
+
+
+def test_a_subclass_of_str_is_encoded_as_a_string() -> None:
+    class Safe(str):
+        def __str__(self) -> str:
+            return self
+
+    assert decode(encode(_record(Safe("paid")))).getMessage() == "paid"

@@ -2,7 +2,7 @@
 
 Programs such as `head` read ahead into a buffer, so an empty pipe proves little. The last item is
 therefore written only after all other items have been read. A program that stops at an earlier
-item does not read again, so it leaves the last item unread.
+item then leaves the last item unread, unless it fills its buffer before it starts, as mawk does.
 """
 
 from __future__ import annotations

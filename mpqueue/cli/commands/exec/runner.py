@@ -41,14 +41,15 @@ REJECT = (os.EX_DATAERR, 100)
 CANNOT_RUN = (126, 127)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
-_NUL = re.compile(b"\0")  # Unlike the `in` operator, a pattern can search a memoryview quickly.
-# The control characters that do not occur in text, and the result of decoding invalid UTF-8.
-_NOT_TEXT = re.compile(r"[\x00-\x06\x0e-\x1a\x1c-\x1f\udc80-\udcff]")
+_CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")  # Text does not use these characters.
 
 
-def _is_ambiguous(body: bytes | memoryview) -> bool:
-    """Return whether a body is neither clearly text nor, by containing NUL, clearly binary."""
-    return not _NUL.search(body) and bool(_NOT_TEXT.search(str(body, "utf-8", "surrogateescape")))
+def _format_of(body: bytes | memoryview) -> str | None:
+    """Return "lines" for text, "raw" for clearly binary data, and otherwise None."""
+    try:
+        return None if _CONTROL.search(str(body, "utf-8")) else "lines"
+    except UnicodeDecodeError:
+        return "raw" if b"\0" in bytes(body) else None
 
 
 class RelayMonitor(ServiceMonitor):
@@ -202,7 +203,7 @@ class Runner(Supervisor):
             self._relay.report(str(error))
             self.deliveries.reject(item, "cannot be decoded", None)
             return None
-        if self._format == "text" and _is_ambiguous(body):
+        if self._format == "text" and _format_of(body) is None:
             remedy = "use --raw to pass its exact bytes, or --lines to add a newline"
             self.deliveries.reject(item, f"is not text ({remedy})", f"is not text ({remedy})")
             return None
@@ -216,7 +217,7 @@ class Runner(Supervisor):
 
     def _input(self, bodies: Mapping[mpqueue.Item, bytes | memoryview]) -> list[bytes | memoryview]:
         """Return the bytes that represent each item on stdin."""
-        binary = self._format == "text" and any(map(_NUL.search, bodies.values()))
+        binary = self._format == "text" and "raw" in map(_format_of, bodies.values())
         if self._format == "raw" or binary:
             return list(bodies.values())
         if self._format in ("text", "lines"):
