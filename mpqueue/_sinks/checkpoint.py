@@ -28,7 +28,8 @@ class Checkpoint(NamedTuple):
     lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
     head: int = 0  # A hash of the start of the first line.
     # With `start_seq`, a queue position that precedes the first entry of the file. If the file
-    # loses all its entries, writing resumes from this position.
+    # loses all its entries, writing resumes from this position. If entries do not contain their
+    # positions, it is the position at which the file was last emptied.
     start_epoch: int = 0
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.

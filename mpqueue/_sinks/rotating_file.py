@@ -45,7 +45,8 @@ way. It can be found if it is still open, or if its name is that of F with a num
 It may be compressed. If none is found, the state of F decides:
 
 - F was emptied in place, or rotated while empty. If entries contain their positions, the caller
-  decides whether to reset P. Otherwise the lines of F count as lost.
+  decides whether to reset P. Otherwise the lines of F count as lost. Those that were written
+  again after F was last emptied are only reported, so each entry is repeated at most once.
 - F has other data, so it may be a copy from before a rotation. P moves back to its last entry. If
   entries do not contain their positions, the caller finds that entry from the last bytes of F.
 - F is missing or is a new, empty file. It was rotated to an unknown place, and P is kept.
@@ -81,7 +82,7 @@ from mpqueue._util.linux import boot_id, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
-Rewind = Callable[[Position, int, bytes], Position]
+Rewind = Callable[[Position, int, bytes, Position], Position]
 
 # A killed writer may release the lock on the checkpoint file slightly later than it releases the
 # queue's consumer role, so the next writer waits this long for the lock.
@@ -489,7 +490,7 @@ class RotatingFile:
                 self._rewind_emptied(self._rewind)
             found = line_files.read(self.path, line_files.summarize)
             if found and found.size and self._locate is not None:
-                self._position = min(self._position, self._locate(self._position, found.ending))
+                self._move_back(self._locate(self._position, found.ending))
         elif emptied and self._on_emptied is not None:
             # Save the open question first, because a later rotation would remove the evidence.
             self._inode, inode, self._undecided = 0, self._inode, True
@@ -499,12 +500,18 @@ class RotatingFile:
             self._inode, self._undecided = inode, False
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
-        """Move `position` back over the lines of an emptied file."""
+        """Move `position` back over the lines of an emptied file that were not repeated before."""
         self._warn(
             f"{self.path}: the file was emptied and no readable copy is next to it, so its lines "
             "count as missing; rotate the file by renaming it"
         )
-        self._compare_lines(0, self._head, b"", rewind)
+        last, repeated = self._position, self._start
+        self._compare_lines(0, self._head, b"", rewind, repeated)
+        self._start = max(last, repeated)
+
+    def _move_back(self, position: Position) -> None:
+        if position < self._position:
+            self._position, self._start = position, (0, 0)
 
     def _was_emptied(self) -> bool:
         """Return whether the data file, of which there is no copy, was emptied and not rotated."""
@@ -625,10 +632,12 @@ class RotatingFile:
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
         self._compare_lines(lines, read_head(fd), bytes_before(fd, size, CHUNK), rewind)
 
-    def _compare_lines(self, lines: int, head: Head, ending: bytes, rewind: Rewind) -> None:
+    def _compare_lines(
+        self, lines: int, head: Head, ending: bytes, rewind: Rewind, repeated: Position = (0, 0)
+    ) -> None:
         if self._head.matches(head) and (lost := self._lines - lines) > 0:
             self._warn(f"{self.path}: the file has lost {count(lost, 'line')}")
-            self._position = min(self._position, rewind(self._position, lost, ending))
+            self._move_back(rewind(self._position, lost, ending, repeated))
         self._lines, self._head = lines, head
 
     # ---- The checkpoint file
@@ -661,6 +670,8 @@ class RotatingFile:
             self._start = saved.start_epoch, saved.start_seq
             if self._rewind is not None:
                 self._lines = saved.lines
+                if self._position != position:
+                    self._start = (0, 0)
             self._find_interrupted_batch(saved)
             self._resuming &= queue == self._queue
         if not self._resuming:

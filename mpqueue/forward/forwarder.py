@@ -37,7 +37,14 @@ from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records
-from mpqueue.forward.sink import RecordRefused, Sink, SinkChanged, SinkLost, SinkUnavailable
+from mpqueue.forward.sink import (
+    LoginFailed,
+    RecordRefused,
+    Sink,
+    SinkChanged,
+    SinkLost,
+    SinkUnavailable,
+)
 
 # Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
 _IDLE_CHECK_S = 5.0
@@ -112,6 +119,7 @@ class Forwarder:
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
+    _stop_timeout_s: float | None = 3.0  # The time limit for the check in an orderly shutdown.
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _reported_events = 0  # Likewise for `loss_events`.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
@@ -161,7 +169,7 @@ class Forwarder:
         self._records = Records(self._offsets)
         self._backoff = Backoff()
         self._reached = False
-        self._connected = False  # The sink passed its checks, and has not failed since.
+        self._connected = False  # Whether the current run has connected at least once.
         self._failing_since: float | None = None
         self._last_error = ""
         self._writes_failing = False  # The sink accepts connections, but writes fail.
@@ -287,12 +295,13 @@ class Forwarder:
         """Save the number of records that the sink lacks, without resending or retrying."""
         file.save(file.state)  # Otherwise close() could not clear the counts that are reported.
         reconciler = self._reconciler(file)
+        if self._stop_timeout_s is not None:
+            reconciler.deadline = time.monotonic() + self._stop_timeout_s
         try:
-            with closing(self._sink):
-                reconciler.check()
-        except SinkUnavailable as error:
+            reconciler.check()
+        except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
-                reconciler.save_missing(0)
+                reconciler.save_missing(position_of(error._kept))
             self._warn(f"{self._sink.name}: the final check failed: {error}")
 
     def _open_state(self) -> StateFile:
@@ -346,10 +355,9 @@ class Forwarder:
                     self._connect(reconciler, file)
                 break
             except SinkUnavailable as error:
-                self._connected = False
                 if isinstance(error, SinkChanged) and reconciler.has_connected:
                     with reconciler.remembering_discards():
-                        reconciler.save_missing()
+                        reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
                 self._sink.close()
                 self._pause(error)
@@ -368,6 +376,7 @@ class Forwarder:
     ) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
         checked_at, busy_check_s, wait = time.monotonic(), _BUSY_CHECK_S, timeout
+        took = 0.0
         while True:
             heartbeat()
             try:
@@ -380,7 +389,9 @@ class Forwarder:
             if now - checked_at >= (_IDLE_CHECK_S if batch is None else busy_check_s):
                 reconciler.verify()
                 checked_at = time.monotonic()
-                busy_check_s = max(_BUSY_CHECK_S, (checked_at - now) / _BUSY_CHECK_SHARE)
+                # A single slow check must not delay the next, because it may signal a failover.
+                before, took = took, checked_at - now
+                busy_check_s = max(_BUSY_CHECK_S, min(before, took) / _BUSY_CHECK_SHARE)
                 if batch is None:
                     self._note_success()
             if batch is not None:
@@ -473,6 +484,7 @@ class Forwarder:
         resent, unreported = self.resent, file.state.unreported
         try:
             reconciler.connect()
+            self._connected = True
             self._reached, self._acked = True, None  # A later doubt needs a new choice.
             if not self._writes_failing:
                 self._note_success()
@@ -482,7 +494,6 @@ class Forwarder:
                     self.resent += accepted
                     batch = batch[max(1, accepted) :]  # A rejected record is counted as lost.
             reconciler.write_off()
-            self._connected = True
         finally:
             self.lost = self._reported_lost + file.state.unreported
             if file.state.unreported > unreported:

@@ -153,6 +153,7 @@ class LogWriter(Forwarder):
 
     _state: StateFile
     _needs_bytes = False
+    _stop_timeout_s = None  # The check updates the ledger, so it cannot be left running.
 
     def __init__(
         self, queue: Queue[Any], file: LogFile, line: Callable[[Any], bytes], **options: Any
@@ -261,8 +262,11 @@ class LogWriter(Forwarder):
         file.clear()
         self._count_as_lost(lost)
 
-    def _rewind(self, last: Offset, lines: int, ending: bytes) -> Offset:
-        """Return the position of a file that lacks `lines` lines and ends with `ending` (I2)."""
+    def _rewind(self, last: Offset, lines: int, ending: bytes, repeated: Offset) -> Offset:
+        """Return the position of a file that lacks `lines` lines and ends with `ending` (I2).
+
+        Missing records up to `repeated` were already written again once, and are counted as lost.
+        """
         file, end = self._state, position_of(last)
         # Each record has at least one line, so no more than `lines` records were lost.
         start = file.ledger.rewind(end, lines)
@@ -277,9 +281,12 @@ class LogWriter(Forwarder):
         unexplained = lines - self._count_records(start, end)
         if unexplained > 0:
             unexplained -= sum(each.body.count(b"\n") - 1 for each in self._stored(start, end))
+        first, start = start, max(start, min(position_of(repeated), end))
         if start < file.ledger.confirmed:
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
+        if start > first:
+            self._count_as_lost(self._count_records(first, start), "were already rewritten once")
         return offset_of(start)
 
     def _locate(self, last: Offset, ending: bytes) -> Offset:
@@ -339,7 +346,7 @@ class LogWriter(Forwarder):
     def _count_records(self, after: Position, until: Position) -> int:
         return sum(span.records for span in self._state.ledger.between(after, until))
 
-    def _count_as_lost(self, lost: int) -> None:
+    def _count_as_lost(self, lost: int, why: str = "cannot be identified") -> None:
         """Add `lost` to the count of lost records, and sync the state file.
 
         The count must be on disk before the log's checkpoint is updated, because the new checkpoint
@@ -352,7 +359,7 @@ class LogWriter(Forwarder):
             self.lost_is_exact = False
             self._warn(
                 f"{self._file.name}: the log lost at most {count(lost, 'record')} that could not "
-                "be rewritten, because the ledger does not identify the missing lines"
+                f"be rewritten, because the missing lines {why}"
             )
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:

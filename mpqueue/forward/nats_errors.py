@@ -8,7 +8,7 @@ from typing import Any
 from nats import errors
 from nats.js import errors as js_errors
 
-from mpqueue.forward.sink import RecordRefused, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.sink import LoginFailed, RecordRefused, SinkError, SinkRefused, SinkUnavailable
 
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
@@ -49,7 +49,7 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
     for each in (error, *reported):
         text = " ".join(str(each).split())
         if "authorization" in text.lower() or isinstance(each, errors.InvalidUserCredentialsError):
-            return SinkRefused(f"{text}; check the user and password, or the token, in the URL")
+            return LoginFailed(f"{text}; check the user and password, or the token, in the URL")
         if FORBIDDEN in text.lower():
             return SinkRefused(
                 f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "

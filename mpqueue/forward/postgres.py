@@ -21,11 +21,10 @@ rows of a table that was dropped.
 A row can be missing because a reader deleted it or because the database lost it. The sink assumes
 the former only if the table is stored in the same files as at the last check. To detect a change,
 it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
-does making the table unlogged, which lets a crash empty it. If the files have changed and this
-queue's last row is missing, the operator decides whether to resend. If the table is a different
-one, it must also have the row that was the queue's oldest at the last check. No decision is needed
-if readers had already deleted all of the queue's rows at the last check, which the receipt also
-records. A partition that was replaced counts as a change of the files, and dropping a partition
+does making the table unlogged, which lets a crash empty it. If the files have changed, the operator
+decides whether to resend, because no sample of rows can prove that the table is complete. No
+decision is needed if readers had already deleted all of the queue's rows at the last check, which
+the receipt also records. Replacing a partition counts as a change of the files, and dropping one
 does not count as draining the table. See `postgres_partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
@@ -40,7 +39,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import re
 import struct
 import uuid
@@ -58,10 +56,11 @@ from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
-from mpqueue.forward.postgres_hosts import Server, check_only_primary, identify
+from mpqueue.forward.postgres_hosts import Hosts, Server, connect, identify
 from mpqueue.forward.postgres_partitions import compare_partitions, has_dropped_rows
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
+    LoginFailed,
     RecordRefused,
     SinkChanged,
     SinkOptions,
@@ -147,7 +146,6 @@ _PARTITIONS = (
     "FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
     "WHERE isleaf AND level > 0)"
 )
-_UNPARTITIONED = "(SELECT oid FROM pg_class WHERE oid = 'mpq_message'::regclass AND relkind = 'r')"
 # The text of a partition's bounds depends on these settings.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
 _ALL_FILES = (
@@ -183,8 +181,8 @@ _EPOCH_S = 946_684_800
 _CHUNK = 256
 # The low bits of a receipt hold a hash that identifies mpq_message. The next bits hold the sequence
 # number up to which readers had deleted all of this queue's rows. The highest bits hold a summary
-# of the partitions, or the OID of a table that is not partitioned.
-_IDENTITY_BITS, _PARTITIONS_SHIFT, _OID_SHIFT = 32, 96, 64
+# of the partitions.
+_IDENTITY_BITS, _PARTITIONS_SHIFT = 32, 96
 _DRAINED_MASK = (1 << _PARTITIONS_SHIFT) - (1 << _IDENTITY_BITS)
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
@@ -231,6 +229,7 @@ class PostgresTables:
                 f"target_session_attrs={self._wanted} can select a standby; remove it from the URL"
             )
         self._options = options
+        self._hosts = Hosts(url, options.timeout_s)
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
@@ -248,12 +247,12 @@ class PostgresTables:
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         with self._errors(hidden=self._server_options):
-            self._session = psycopg.connect(
+            self._session = connect(
                 self._url,
-                autocommit=True,
+                self._options.timeout_s,
                 target_session_attrs=self._wanted,
-                connect_timeout=math.ceil(self._options.timeout_s),
                 application_name=f"mpqueue forward {source.name}",
+                **self._hosts.primary_first(),
             )
         self._watchdog = Watchdog(self._session.fileno(), self._options.timeout_s)
         with self._errors(), self._watchdog.limit():
@@ -313,18 +312,15 @@ class PostgresTables:
         read before this call.
         """
         previous = self.receipt
-        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}, {_UNPARTITIONED}"
+        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         try:
-            *found, oid, oldest, has_last = self._fetch_in_fixed_format(
+            *found, oldest = self._fetch_in_fixed_format(
                 f"SELECT {where}, "
-                "(SELECT seq FROM mpq_message WHERE queue = %s ORDER BY epoch, seq LIMIT 1), "
-                # Look for the last row with ONLY, which finds nothing in a partitioned table. A row
-                # in one partition would not prove that the other partitions are intact.
-                "EXISTS (SELECT FROM ONLY mpq_message WHERE (queue, epoch, seq) = (%s, %s, %s))",
-                [self._queue, self._queue, *last],
+                "(SELECT seq FROM mpq_message WHERE queue = %s ORDER BY epoch, seq LIMIT 1)",
+                [self._queue],
             )
         except errors.InsufficientPrivilege:  # allow_weak accepts a user who cannot read the table.
-            *found, oid, oldest, has_last = self._fetch_in_fixed_format(f"SELECT {where}, 0, false")
+            *found, oldest = self._fetch_in_fixed_format(f"SELECT {where}, 0")
         # A SQL_ASCII database returns text as bytes.
         identity, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
@@ -335,11 +331,9 @@ class PostgresTables:
         same, was_drained = known_table == table, drained_at == last[1]
         was_drained &= not has_dropped_rows(summary)
         drained = max(0, last[1] if oldest is None else min(oldest - 1, last[1]))
-        kept_rows = has_last and (summary >> _OID_SHIFT == oid or drained <= drained_at)
         summary, replaced = compare_partitions(summary if same else 0, listing, was_drained)
-        summary = oid << _OID_SHIFT if oid else summary
         self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
-        return bool(previous) and (replaced or not (same or was_drained or kept_rows))
+        return bool(previous) and (replaced or not (same or was_drained))
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -380,7 +374,7 @@ class PostgresTables:
             self._check_durability()
             self._check_tables()
         # This server has just answered, so another primary is not simply its successor.
-        check_only_primary(self._url, self._server, self._options.timeout_s)
+        self._hosts.check_only_primary(self._server)
         with self._errors(), self._watchdog.limit():
             self._plain = bool(self._session.execute(b"SELECT 1 WHERE " + _PLAIN).rowcount)
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
@@ -543,7 +537,7 @@ class PostgresTables:
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
             if any(words in text for words in _REFUSALS):
-                raise SinkRefused(f"{text}; check the URL's user, password and database") from error
+                raise LoginFailed(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):
                 text = (
                     "no host in the URL accepts writes; promote a standby, or add the primary to "

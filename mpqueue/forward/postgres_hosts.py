@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import SinkChanged
 from mpqueue.forward.watchdog import Watchdog
 
@@ -36,26 +37,60 @@ def identify(session: Any) -> Server:
     return Server(f"{session.info.host}:{session.info.port}", cluster, started)
 
 
-def check_only_primary(url: str, own: Server, timeout_s: float) -> None:
-    """Raise SinkChanged if the URL lists another server of the same cluster that accepts writes."""
-    given = conninfo_to_dict(url)
-    lists = {key: str(given[key]).split(",") for key in given.keys() & {"host", "hostaddr", "port"}}
-    listed = max(map(len, lists.values()), default=0)
-    patience = max(2, math.ceil(timeout_s / 5))  # An unreachable host delays every check.
-    for number in range(listed if listed > 1 else 0):
-        host: Any = {key: values[number % len(values)] for key, values in lists.items()}
-        if f"{host.get('host')}:{host.get('port') or 5432}" == own.address:
-            continue
-        host.update(target_session_attrs="read-write", connect_timeout=patience)
-        with (
-            suppress(psycopg.Error),  # The server is a standby or cannot be reached.
-            closing(psycopg.connect(url, autocommit=True, **host)) as session,
-            closing(Watchdog(session.fileno(), patience)) as watchdog,
-            watchdog.limit(),
-        ):
-            other = identify(session)
+def connect(url: str, timeout_s: float, **settings: Any) -> Any:
+    """Open a session. It prepares no statements, because a pooler can share it between clients."""
+    timeout = math.ceil(timeout_s)
+    return psycopg.connect(
+        url, autocommit=True, prepare_threshold=None, connect_timeout=timeout, **settings
+    )
+
+
+class Hosts:
+    """The servers that a URL lists. A single server is never probed."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        self._url, self._timeout_s = url, timeout_s
+        given = conninfo_to_dict(url)
+        keys = given.keys() & {"host", "hostaddr", "port"}
+        lists = {key: str(given[key]).split(",") for key in keys}
+        listed = max(map(len, lists.values()), default=0)
+        valid = listed > 1 and len(lists.get("port", [""])) in (1, listed)
+        valid &= all(len(lists[key]) == listed for key in keys - {"port"})
+        self._hosts = [
+            {key: values[number % len(values)] for key, values in lists.items()}
+            for number in range(listed if valid else 0)  # The client reports an invalid list.
+        ]
+        self._peers = Peers(self._probe)
+
+    def primary_first(self) -> dict[str, str]:
+        """Return connection settings with which a dead host is not tried before the primary."""
+        numbers = range(len(self._hosts))
+        found = self._peers.ask(numbers)
+        order = sorted(numbers, key=lambda number: not isinstance(found.get(number), Server))
+        keys = self._hosts[0] if self._hosts else ()
+        return {key: ",".join(self._hosts[number][key] for number in order) for key in keys}
+
+    def check_only_primary(self, own: Server) -> None:
+        """Raise SinkChanged if another server of the same cluster accepts writes."""
+        others = [
+            number
+            for number, host in enumerate(self._hosts)
+            if f"{host.get('host')}:{host.get('port') or 5432}" != own.address
+        ]
+        for other in self._peers.ask(others).values():
+            if isinstance(other, Exception):  # The server is a standby or cannot be reached.
+                continue
             if other.cluster == own.cluster and other.started != own.started:
                 raise SinkChanged(
                     f"both {own.address} and {other.address} accept writes, so one of them may "
                     "discard its rows; stop the former primary, or remove it from the URL"
                 )
+
+    def _probe(self, number: int) -> Server:
+        settings = {**self._hosts[number], "target_session_attrs": "read-write"}
+        with (
+            closing(connect(self._url, self._timeout_s, **settings)) as session,
+            closing(Watchdog(session.fileno(), self._timeout_s)) as watchdog,
+            watchdog.limit(),
+        ):
+            return identify(session)

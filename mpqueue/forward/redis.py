@@ -15,8 +15,8 @@ would move the last id past those entries, and their loss would go unnoticed.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from redis import exceptions as errors
@@ -100,10 +100,8 @@ class RedisStream:
                 self._last_id = _NO_ID
                 return None
             raise sink_error(error) from None
-        last = found["last-generated-id"]
-        self._last_id = last if isinstance(last, bytes) else last.encode()
-        epoch, _, number = self._last_id.partition(b"-")
-        return (int(epoch), int(number) - 1) if int(number) else None
+        self._last_id = _last_id(found)
+        return _offset(self._last_id)
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -173,7 +171,12 @@ class RedisStream:
             text = f"the server is a replica of {primary}"
             if self._primary.topology not in ("sentinel", "cluster"):
                 text += "; forward to the primary, or use redis+sentinel:// to follow failovers"
-            raise SinkChanged(text)
+            error = SinkChanged(text)
+            # Only a synchronized, read-only replica shows what its primary has.
+            if info.get("master_link_status") == "up" and info.get("slave_read_only"):
+                with suppress(errors.ResponseError):
+                    error._kept = _offset(_last_id(self._client.xinfo_stream(self._key)))
+            raise error
 
     def _check_settings(self) -> None:
         """Check the server's role and its settings, and read its limit on the size of a body.
@@ -182,16 +185,13 @@ class RedisStream:
         eviction policy cannot be read. Weak persistence causes only a warning.
         """
         settings: dict[str, str] = {}
-        try:
+        with _if_permitted():
             for pattern in ("maxmemory*", "*append*", "proto-max-bulk-len"):
                 settings.update(self._client.config_get(pattern))
-        except errors.ResponseError:  # The user may lack permission for CONFIG.
-            pass
         self._body_max = int(settings.get("proto-max-bulk-len", 512 << 20)) - _OVERHEAD
-        try:
+        info = {}
+        with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
-        except errors.ResponseError:
-            info = {}
         self._check_role(info)
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
         self.unverified = []
@@ -224,6 +224,26 @@ class RedisStream:
                 f"{self.name}: {cause}, so a power cut can lose many confirmed entries; run "
                 f"CONFIG SET {remedy}, and set retain for the queue"
             )
+
+
+@contextmanager
+def _if_permitted() -> Iterator[None]:
+    """Ignore the rejection of a command, unless the server rejects all commands for the moment."""
+    try:
+        yield
+    except errors.ResponseError as error:
+        if str(error).startswith("BUSY"):
+            raise
+
+
+def _last_id(stream: dict[str, Any]) -> bytes:
+    last = stream["last-generated-id"]
+    return last if isinstance(last, bytes) else str(last).encode()
+
+
+def _offset(entry_id: bytes) -> Offset | None:
+    epoch, _, number = entry_id.partition(b"-")
+    return (int(epoch), int(number) - 1) if int(number) else None
 
 
 make = RedisStream

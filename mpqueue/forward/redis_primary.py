@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import random
 import re
-from contextlib import closing, suppress
-from typing import Any
+from contextlib import closing
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
 import redis
@@ -19,9 +19,10 @@ from redis.backoff import NoBackoff
 from redis.cluster import RedisCluster
 from redis.connection import parse_url
 from redis.retry import Retry
-from redis.sentinel import MasterNotFoundError, Sentinel
+from redis.sentinel import Sentinel
 
-from mpqueue.forward.sink import SinkChanged, SinkError, SinkRefused, SinkUnavailable
+from mpqueue.forward.background import Peers
+from mpqueue.forward.sink import LoginFailed, SinkChanged, SinkError, SinkRefused, SinkUnavailable
 from mpqueue.forward.url import combine, redacted, servers
 
 Address = tuple[str, int]
@@ -46,6 +47,15 @@ _OPTIONS = re.compile(
 
 _REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
 _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
+
+
+class _View(NamedTuple):
+    """What one sentinel reports."""
+
+    names: list[str]  # The masters that it monitors. The other fields describe the URL's master.
+    epoch: int = -1
+    primary: Address = ("", 0)
+    is_up: bool = False
 
 
 class Primary:
@@ -107,8 +117,7 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
-        # An unreachable sentinel delays every check, so checks use a shorter timeout.
-        self._brief = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), timeout_s / 5)
+        self._sentinels = Peers(self._ask_sentinel)
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
@@ -128,7 +137,7 @@ class Primary:
         """
         if self.topology != "sentinel":
             return
-        if (found := self._ask_sentinels(**self._brief)) != self._elected:
+        if (found := self._ask_sentinels()) != self._elected:
             raise SinkChanged(f"the sentinels have made {found[0]}:{found[1]} the primary")
 
     def _discovery_settings(self) -> dict[str, Any]:
@@ -138,51 +147,45 @@ class Primary:
         settings.pop("retry_on_timeout", None)
         return {**settings, "ssl": self._settings.get("connection_class") is redis.SSLConnection}
 
-    def _ask_sentinels(self, **timeouts: float) -> Address:
-        """Ask all sentinels for the primary, and return the newest answer."""
+    def _ask_sentinel(self, address: Address) -> _View:
         name, settings = self._master_name, {**self._discovery_settings(), **self._sentinel_login}
-        group: Any = Sentinel(self._listed, sentinel_kwargs=settings | timeouts)
-        try:
-            found: Address = group.discover_master(name)  # This moves its source to the front.
-            newest = -1
-            for sentinel in list(group.sentinels):
-                with suppress(errors.RedisError, KeyError, TypeError):
-                    epoch = sentinel.sentinel_masters()[name]["config-epoch"]
-                    # Until a failover ends, its leader names the new primary only in this reply.
-                    host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
-                    if epoch > newest:
-                        newest, found = epoch, (os.fsdecode(host), int(port))
-                        group.sentinels.sort(key=lambda each: each is not sentinel)
-        except (MasterNotFoundError, errors.ResponseError, errors.InvalidResponse):
-            # The client's message does not distinguish the causes, and can contain the password.
-            raise self._explain_no_master(group.sentinels) from None
-        finally:
-            for sentinel in group.sentinels:
-                sentinel.close()
-        # Ask the same sentinel first next time, so that an unreachable one causes no delay.
-        connections = (each.connection_pool.connection_kwargs for each in group.sentinels)
-        self._listed = [(each["host"], each["port"]) for each in connections]
-        return found
+        group: Any = Sentinel([address], sentinel_kwargs=settings)
+        with closing(group.sentinels[0]) as sentinel:
+            masters = sentinel.sentinel_masters()
+            if name not in masters:
+                return _View(list(masters))
+            # Until a failover ends, its leader names the new primary only in this reply.
+            host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
+        state, primary = masters[name], (os.fsdecode(host), int(port))
+        is_up = group.check_master_state(state, name)
+        return _View(list(masters), state["config-epoch"], primary, is_up)
 
-    def _explain_no_master(self, sentinels: list[Any]) -> SinkError:
-        names: set[str] = set()
-        failures: list[SinkError] = []
-        for (host, port), sentinel in zip(self._listed, sentinels, strict=True):
-            try:
-                names.update(sentinel.sentinel_masters())
-            except errors.RedisError as error:
-                failures.append(_sentinel_error(f"{host}:{port}", error))
-        if self._master_name in names:
-            return SinkUnavailable(
-                f"the sentinels report that the primary of {self._master_name!r} is down, and have "
-                "not yet promoted a replica"
+    def _ask_sentinels(self) -> Address:
+        """Ask all sentinels for the primary, and return the newest answer."""
+        name = self._master_name
+        results = self._sentinels.ask(
+            self._listed, lambda result: isinstance(result, _View) and name in result.names
+        )
+        views = [result for result in results.values() if isinstance(result, _View)]
+        if any(view.is_up for view in views):
+            return max(views, key=lambda view: (view.epoch, view.is_up)).primary
+        names = {each for view in views for each in view.names}
+        if name in names:
+            raise SinkUnavailable(
+                f"the sentinels report that the primary of {name!r} is down, and have not yet "
+                "promoted a replica"
             )
-        if len(failures) < len(sentinels):
-            return SinkRefused(
-                f"the sentinels do not monitor a master named {self._master_name!r}; use one of "
-                f"the names that they monitor: {', '.join(sorted(names)) or '(none)'}"
+        if views:
+            raise SinkRefused(
+                f"the sentinels do not monitor a master named {name!r}; use one of the names that "
+                f"they monitor: {', '.join(sorted(names)) or '(none)'}"
             )
-        return combine(failures, "no sentinel can be reached")
+        failures = [
+            _sentinel_error(f"{host}:{port}", result)
+            for (host, port), result in results.items()
+            if isinstance(result, Exception)
+        ]
+        raise combine(failures, "no sentinel can be reached")
 
     def _ask_cluster(self, key: str) -> Address:
         settings = self._discovery_settings()
@@ -208,7 +211,7 @@ class Primary:
 
 def _sentinel_error(address: str, error: Exception) -> SinkError:
     if isinstance(error, _DENIED) or "HELLO must be called" in str(error):
-        return SinkRefused(
+        return LoginFailed(
             f"the sentinel {address} denied access; check the URL's options sentinel_password and "
             "sentinel_username, which are separate from the credentials for the primary"
         )
@@ -227,9 +230,9 @@ def sink_error(error: BaseException) -> SinkError:
     # The reply to an unknown command repeats its arguments, which can include the password.
     text = " ".join(str(error).split()).partition(", with args beginning")[0]
     if "HELLO must be called" in text or text.startswith("Authentication required"):
-        return SinkRefused("the server requires a password; add :PASSWORD@ before the URL's host")
+        return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")
     if isinstance(error, errors.AuthenticationError):
-        return SinkRefused(f"{text.rstrip('.')}; check the user name and password in the URL")
+        return LoginFailed(f"{text.rstrip('.')}; check the user name and password in the URL")
     denied = "ACL failure" in text or "The user executing the script" in text
     if isinstance(error, _DENIED) or denied or text.startswith(_REFUSALS):
         return SinkRefused(text)

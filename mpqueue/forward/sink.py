@@ -66,9 +66,15 @@ class SinkChanged(SinkUnavailable):
     records before it reconnects.
     """
 
+    _kept: Offset | None = None  # The offset on the server's successor, if it is known.
+
 
 class SinkRefused(SinkError):
     """The sink is misconfigured or does not match the queue. Retrying will not help."""
+
+
+class LoginFailed(SinkRefused):
+    """The server rejected the credentials, which says nothing about the records that it has."""
 
 
 class SinkLost(SinkError):

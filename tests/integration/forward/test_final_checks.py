@@ -7,8 +7,10 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -17,7 +19,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
-from clusters import PASSWORD, PostgresPair, hosts, poll
+from clusters import PASSWORD, Cluster, PostgresPair, RedisNode, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.cli import main
@@ -25,6 +27,7 @@ from mpqueue.cli.support.exit_codes import Terminated
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.forward import Forwarder, SinkUnavailable, forwarder, open_sink
 from test_forwarder import MemorySink
+from test_topologies import DeposedPrimary
 
 __all__ = ["forward_once"]  # a fixture
 
@@ -76,6 +79,92 @@ def test_sigterm_reports_what_the_sink_lost_after_the_last_batch(
     assert len(file.read_bytes().splitlines()) == 2
 
 
+def terminate(*_: object) -> None:
+    raise Terminated
+
+
+def test_sigterm_during_a_backoff_checks_the_sink(open_queue: OpenQueue) -> None:
+    def fail() -> None:
+        if running.sent:
+            sink.records.clear()
+            sink.errors.append(SinkUnavailable("down"))
+
+    q, sink = open_queue(), MemorySink()
+    q.put_many([b"1", b"2"])
+    running = Forwarder(q, sink, batch=1, on_warning=lambda text: None)
+    running._reported_after = (Terminated,)
+    with mock.patch.object(running._backoff, "next", terminate), pytest.raises(Terminated):
+        running.run(heartbeat=fail)
+    assert running.missing == 1
+
+
+def test_the_check_after_sigterm_abandons_a_sink_that_hangs(open_queue: OpenQueue) -> None:
+    def hang() -> None:
+        sink.open = lambda source: released.wait()
+        raise Terminated
+
+    sink: Any = MemorySink()
+    released, warnings = threading.Event(), list[str]()
+    running = Forwarder(open_queue(), sink, on_warning=warnings.append)
+    running._reported_after, running._stop_timeout_s = (Terminated,), 0.01
+    with pytest.raises(Terminated):
+        running.run(heartbeat=hang)
+    released.set()
+    assert warnings == ["memory: the final check failed: the sink did not answer in time"]
+
+
+@pytest.mark.parametrize("kind", ["redis", "postgres"])
+def test_a_peer_that_hangs_blocks_neither_connections_nor_checks(
+    open_queue: OpenQueue, kind: str
+) -> None:
+    """The timeout is so long that the test would not finish if it waited for the peer."""
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    for servers in run_server(kind, DeposedPrimary if kind == "redis" else PostgresPair):
+        with socket.create_server(("127.0.0.1", 0)) as hung:
+            url = servers.url.replace("@", f"@127.0.0.1:{hung.getsockname()[1]},")
+            sink = open_sink(url, create=True, timeout=36_000)
+            with mock.patch.multiple(forwarder, _BUSY_CHECK_S=0, _BUSY_CHECK_SHARE=math.inf):
+                Forwarder(q, sink, batch=1).run(once=True)
+            hung.setblocking(False)
+            with hung.accept()[0], pytest.raises(BlockingIOError):  # All checks share one probe.
+                hung.accept()
+    assert not len(q)
+
+
+class RedisPair(Cluster):
+    """A primary and a replica, without sentinels."""
+
+    def _start(self) -> None:
+        self.old = self._own(RedisNode(self._port(), ""))
+        self.new = self._own(RedisNode(self._port(), f"replicaof 127.0.0.1 {self.old.port}"))
+        poll(lambda: self.new.run("INFO").get("master_link_status") == "up")
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_sigterm_after_a_redis_failover_reports_only_what_the_new_primary_lacks(
+    open_queue: OpenQueue, forward_once: ForwardOnce, lost: int
+) -> None:
+    def fail_over() -> None:
+        key = f"mpq:spool:{q.uuid}"
+        poll(lambda: pair.new.run("XLEN", key) == 2)
+        pair.new.run("REPLICAOF", "NO", "ONE")
+        if lost:
+            first = pair.new.run("XRANGE", key, "-", "+")[0][0]
+            pair.new.run("DEL", key)
+            pair.new.run("XADD", key, first, "d", "1")
+        pair.old.run("REPLICAOF", "127.0.0.1", pair.new.port)
+        poll(lambda: pair.old.run("INFO").get("master_link_status") == "up")
+        poll(lambda: pair.old.run("XLEN", key) == 2 - lost)
+
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    for pair in run_server("redis", RedisPair):
+        with after_the_first_batch(fail_over, terminate=True):
+            text = forward_once(pair.old.url, code=5 if lost else 143)
+        assert ("up to 1 still missing" if lost else "is a replica") in text
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[Any]:
     yield from run_server("redis")
@@ -87,6 +176,29 @@ def redis(server: Any) -> Iterator[Any]:
     with server.client() as client:
         client.replicaof("NO", "ONE")
         client.config_set("maxmemory-policy", "noeviction")
+
+
+def test_a_failed_login_after_sigterm_is_only_a_warning(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    with redis.client() as client:
+        client.execute_command("ACL SETUSER rotated on >old ~* +@all")
+        rotate = partial(client.execute_command, "ACL SETUSER rotated <old >new")
+        with after_the_first_batch(rotate, terminate=True):
+            text = forward_once(redis.url.replace("//", "//rotated:old@"), code=143)
+    assert "the final check failed" in text
+
+
+def test_a_busy_redis_server_is_retried(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    from redis import Redis, ResponseError
+
+    busy = mock.Mock(side_effect=ResponseError("BUSY Redis is busy running a script."))
+    open_queue().put(b"1")
+    with mock.patch.multiple(Redis, config_get=busy, info=busy):
+        assert "BUSY" in forward_once(redis.url, code=74)
 
 
 def demote(redis: Any) -> None:

@@ -475,10 +475,9 @@ def test_rows_that_vanish_from_an_unlogged_table_are_not_assumed_to_be_consumed(
     if rows != "kept":
         client.execute("TRUNCATE mpq_message")  # Crash recovery has the same effect.
     client.execute("ALTER TABLE mpq_message SET LOGGED")
-    if rows != "kept":
-        assert "may have been replaced" in forward_once(url, code=7)
+    assert "may have been replaced" in forward_once(url, code=7)
     q.put(b"2")
-    choice = [] if rows == "kept" else ["--acked", "resend" if rows == "lost" else "skip"]
+    choice = ["--acked", "resend" if rows == "lost" else "skip"]
     text = forward_once(url, *choice)
     assert f"1 sent, 0 skipped, {int(rows == 'lost')} resent, 0 lost" in text
 
@@ -692,7 +691,7 @@ def test_routine_changes_do_not_make_a_table_look_replaced(
     q, url, client = schema
     q.put(b"1")
     forward_once(url)
-    client.execute("VACUUM (FULL, FREEZE) mpq_message, pg_depend")
+    client.execute("VACUUM (FULL, FREEZE) pg_depend")
     assert "0 resent, 0 lost" in forward_once(url)
     client.execute("DELETE FROM mpq_message; ALTER TABLE mpq_message ADD note text")
     client.execute("VACUUM (FREEZE) mpq_message")
@@ -749,5 +748,6 @@ def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
     forward_once(f"file:{tmp_path}/fallback", "--acked", "skip")
     if emptied:
         client.execute("TRUNCATE mpq_message")
-        assert "may have been replaced" in forward_once(url, code=7)
-    assert f"{emptied:d} resent, 0 lost" in forward_once(url, *["--acked=resend"] * emptied)
+    assert "may have been replaced" in forward_once(url, code=7)
+    choice = "--acked=resend" if emptied else "--acked=skip"
+    assert f"{emptied:d} resent, 0 lost" in forward_once(url, choice)

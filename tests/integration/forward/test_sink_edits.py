@@ -293,25 +293,34 @@ def test_dropping_a_partition_does_not_count_as_draining_the_table(
         forward_once(postgres.url)
 
 
-@pytest.mark.parametrize("change", ["newest rows", "all rows", "vacuum"])
-def test_a_new_table_must_have_the_oldest_unread_row(
+@pytest.mark.parametrize("change", ["copy with a gap", "vacuum"])
+def test_new_storage_requires_a_choice_even_with_the_first_and_last_rows(
     postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, change: str
 ) -> None:
     swap = (
         "CREATE TABLE new (LIKE mpq_message INCLUDING ALL); INSERT INTO new SELECT * FROM "
-        "mpq_message WHERE seq >= {}; DROP TABLE mpq_message; ALTER TABLE new RENAME TO mpq_message"
+        "mpq_message WHERE seq <> 2; DROP TABLE mpq_message; ALTER TABLE new RENAME TO mpq_message"
     )
     with postgres.client() as client:
         client.execute("DROP TABLE IF EXISTS mpq_message")
         open_queue().put_many([b"1", b"2", b"3"])
         forward_once(postgres.url, "--create")
-        client.execute("DELETE FROM mpq_message WHERE seq = 1")
-        if change == "vacuum":
-            client.execute("VACUUM FULL mpq_message")
-        else:
-            forward_once(postgres.url)
-            client.execute(swap.format(3 if change == "newest rows" else 2))
-    forward_once(postgres.url, code=7 if change == "newest rows" else 0)
+        client.execute("VACUUM FULL mpq_message" if change == "vacuum" else swap)
+    assert "may have been replaced" in forward_once(postgres.url, code=7)
+    assert "0 resent, 0 lost" in forward_once(postgres.url, "--acked", "skip")
+    forward_once(postgres.url)
+
+
+def test_no_statement_is_prepared_because_a_pooler_can_share_the_session(
+    postgres: Any, open_queue: OpenQueue
+) -> None:
+    def check() -> None:
+        for _ in range(6):
+            sink.last_offset()
+        assert not sink._session.execute("SELECT name FROM pg_prepared_statements").fetchall()
+
+    sink: Any = open_sink(postgres.url, create=True)
+    Forwarder(open_queue(), sink).run(once=True, heartbeat=check)
 
 
 @pytest.mark.parametrize("moment", ["between batches", *exhaustive("during a batch")])

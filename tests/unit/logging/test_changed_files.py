@@ -297,9 +297,12 @@ def test_a_rotated_file_may_be_read_only(
     assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "2")
 
 
-def test_logd_rewrites_the_records_whenever_the_log_is_emptied(spool: Path, out: Path) -> None:
-    for bodies, expected in [("01", "01"), ("2", "012"), ("3", "0123"), ("", "0123")]:
-        assert (_write(spool, out, bodies), _text(out)) == (exit_codes.OK, expected)
+def test_logd_repeats_the_records_of_an_emptied_log_only_once(spool: Path, out: Path) -> None:
+    """A record that is emptied a second time is reported as lost."""
+    steps = [("01", "01", 0), ("2", "012", 0), ("3", "23", 5), ("", "3", 5), ("4", "4", 5)]
+    for bodies, expected, code in steps:
+        assert (_write(spool, out, bodies), _text(out)) == (code, expected)
+        assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, expected)
         os.truncate(out, 0)
 
 
