@@ -358,9 +358,14 @@ class Nats(Broker):
     def stored(self, uuid: str) -> list[Stored]:
         async def read(js: Any) -> list[Stored]:
             found: list[Stored] = []
-            subscription = await js.subscribe(f"mpq.*.{uuid}", ordered_consumer=True)
+            subject = f"mpq.*.{uuid}"
+            # The consumer may run on a replica that is still catching up, so ask the leader how
+            # many messages to expect.
+            info = await js.stream_info(await js.find_stream_name_by_subject(subject), subject)
+            expected = sum((info.state.subjects or {}).values())
+            subscription = await js.subscribe(subject, ordered_consumer=True)
             left = 1
-            while left:
+            while left or len(found) < expected:
                 message = await subscription.next_msg(timeout=30)
                 epoch, seq = message.headers["Nats-Msg-Id"].split(":")[1:3]
                 headers = json.loads(message.headers.get("Mpq-Headers", "{}"))
