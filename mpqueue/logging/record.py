@@ -32,11 +32,11 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
     pathname: str | None = None
     filename: str | None = None
     module: str | None = None
-    lineno: int | None = None
+    lineno: int | str | None = None
     funcName: str | None = None
-    process: int | None = None
+    process: int | str | None = None
     processName: str | None = None
-    thread: int | None = None
+    thread: int | str | None = None
     threadName: str | None = None
     created: int | _Finite
     msecs: int | _Finite | None = None
@@ -50,6 +50,8 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if name != "extra")
+_NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
+_IDS = ("lineno", "process", "thread")
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_STANDARD, "asctime", "msg"}
 
 _plain = logging.Formatter()
@@ -100,6 +102,16 @@ def _safe(value: Any, is_extra: bool) -> Any:
     return value
 
 
+def _standard_fields(values: dict[str, Any]) -> dict[str, Any]:
+    """Return a record's standard fields. A value of an unexpected type becomes a string."""
+    fields = {"name": _text(values.get("name"))}
+    for name in _STANDARD:
+        if (value := values.get(name)) is not None:
+            keep = name in _NUMBERS or (name in _IDS and type(value) is int)
+            fields[name] = value if keep else _text(value)
+    return fields
+
+
 def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None) -> bytes:
     """Serialize a log record without modifying it.
 
@@ -131,7 +143,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     except (TypeError, ValueError, msgspec.ValidationError):
         body = b""
     if not body or not body.isascii():
-        body = _as_json({name: values[name] for name in _STANDARD if values.get(name) is not None})
+        body = _as_json(_standard_fields(values))
     if _KNOWN.issuperset(known):
         return body
     extra = {name: known[name] for name in known if name not in _KNOWN}

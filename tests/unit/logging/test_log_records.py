@@ -135,7 +135,7 @@ def test_minimal_record_needs_only_four_fields() -> None:
         b'{"name": "c", "levelno": 30, "message": "m", "created": NaN}',
         b'{"name": "c", "levelno": true, "message": "m", "created": 1}',
         b'{"name": "c", "levelno": 30, "message": 5, "created": 1}',
-        b'{"name": "c", "levelno": 30, "message": "m", "created": 1, "lineno": "x"}',
+        b'{"name": "c", "levelno": 30, "message": "m", "created": 1, "lineno": []}',
     ],
 )
 def test_malformed_record_raises_value_error(body: bytes) -> None:
@@ -187,11 +187,12 @@ def test_unusual_fields_round_trip(changes: list[dict[str, object]]) -> None:
         assert all(getattr(copy, name) == change[name] for name in change.keys() - {"msecs"})
 
 
-@pytest.mark.parametrize("name", [Path("worker"), b"worker", float("nan")], ids=repr)
-def test_a_standard_field_of_another_type_becomes_a_string(name: object) -> None:
-    record = _record("m")
-    vars(record)["threadName"] = name
-    assert decode(encode(record)).threadName == str(name)
+@pytest.mark.parametrize("field", ["name", "threadName", "thread", "lineno"])
+def test_a_standard_field_of_another_type_keeps_its_text(field: str) -> None:
+    for value in Path("worker"), b"worker", float("nan"), 1.5, 7, True, "0x7f", [1], None:
+        record = _record("m")
+        vars(record)[field] = value
+        assert str(vars(decode(encode(record)))[field]) == str(value)
 
 
 @pytest.mark.parametrize("value", [2**70, -(2**63) - 1, 0.1 + 0.2, 1e-320, 1e22, 1.0])
