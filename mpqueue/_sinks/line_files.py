@@ -17,6 +17,7 @@ Position = tuple[int, int]
 T = TypeVar("T")
 
 TAIL = 64
+BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a newline.
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
@@ -130,8 +131,8 @@ def has_empty_successor(path: str, since_ns: int) -> bool:
         return False
     # The file before it was last written just before `since_ns`, and may be an unreadable copy.
     nearest = list(times)[len(newer) - 1 : len(newer) + 1]
-    starts = [read(name, lambda file: file.read(1)) for name in nearest]
-    return starts[0] == b"" and None not in starts
+    starts = [read(name, lambda file: file.read(2)) for name in nearest]
+    return starts[0] in BLANK and None not in starts
 
 
 def _lines_backward(fd: int, size: int) -> Iterator[bytes]:

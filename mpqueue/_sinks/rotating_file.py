@@ -517,8 +517,8 @@ class RotatingFile:
         """Return whether the data file, of which there is no copy, was emptied and not rotated."""
         if self._file is not None and not self._file.closed:
             # A rotated file that is not empty may be an unrelated one that has reused the inode.
-            found = os.fstat(self._fd)
-            if self._is_current_file() or (found.st_nlink > 0 and not found.st_size):
+            blank = os.pread(self._fd, 2, 0) in line_files.BLANK
+            if self._is_current_file() or (blank and os.fstat(self._fd).st_nlink > 0):
                 return True
         written = os.fstat(self._sidecar.fileno()).st_mtime_ns
         return line_files.has_empty_successor(self.path, written)
@@ -594,18 +594,20 @@ class RotatingFile:
 
         If the file has lost its last entries, move `position` back.
         """
-        is_copy = size > 0 and self._head.matches(read_head(self._fd))
+        # Read these first, because the file can be emptied during a slow rewind.
+        head, tail = read_head(self._fd) if size else Head(), bytes_before(self._fd, size)
+        is_copy = self._head.matches(head)
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
-        self._size = size
-        self._tail = bytes_before(self._fd, size)
+        self._size, self._head, self._tail = size, head, tail
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
             self._size += 1
             if self._rewind is not None:
                 self._lines += 1
             self._tail = (self._tail + b"\n")[-TAIL:]
-        self._head = read_head(self._fd) if size else Head()
+            if not head.line:  # The newline has completed the first line.
+                self._head = read_head(self._fd)
         self._flush(self._fd)
         found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):

@@ -2,76 +2,83 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from functools import partial
 from typing import Generic, TypeVar
 
 P = TypeVar("P", bound=Hashable)
 T = TypeVar("T")
 
-_PROMPT_S = 0.5
-
-
-def start(function: Callable[[], T]) -> Future[T]:
-    """Call a function in a new thread. Unlike an executor's thread, it does not delay the exit."""
-    future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
+_PATIENCE_S = 2.0
 
 
 class Peers(Generic[P, T]):
     """Probe the servers of a deployment concurrently.
 
-    A dead server is normal after a failover. A server that misses the `_PROMPT_S` limit is
-    not waited for again until it has met that limit. Its latest result is used in the meantime.
+    A dead server is normal after a failover, and must not delay every check. A server that does not
+    answer in time is therefore not waited for again until it has answered a later probe.
     """
 
-    def __init__(self, probe: Callable[[P], T]) -> None:
-        """`probe` must have a timeout, because each server has only one probe in flight."""
-        self._probe = probe
-        self._running: dict[P, Future[None]] = {}
-        self._results: dict[P, T | Exception] = {}
-        self._slow: set[P] = set()
+    def __init__(self, probe: Callable[[P], T], timeout_s: float = math.inf) -> None:
+        """`timeout_s` is the time after which `probe` fails if the server does not answer."""
+        self._probe, self._timeout_s = probe, timeout_s
+        self._running: dict[P, Future[tuple[T | Exception, float]]] = {}
+        self._overdue: set[P] = set()
 
     def ask(
         self, peers: Sequence[P], required: Callable[[T | Exception], bool] | None = None
     ) -> dict[P, T | Exception]:
-        """Return the result or exception of each server that has one, in the order of `peers`.
+        """Return the result or exception of each server that answers, in the order of `peers`.
 
-        Slow servers are waited for only while no result satisfies `required`.
+        Only probes that this call starts are used, because a server's role can change at any time.
+        While no result satisfies `required`, all servers are waited for until their probes fail.
         """
-        prompt = []
-        for peer in peers:
-            if peer not in self._running or self._running[peer].done():
-                if peer not in self._slow:
-                    self._results.pop(peer, None)
-                    prompt.append(peer)
-                self._running[peer] = start(partial(self._run, peer))
-        wait([self._running[peer] for peer in prompt], _PROMPT_S)
-        while True:
-            pending = [self._running[peer] for peer in peers if not self._running[peer].done()]
-            results = {peer: self._results[peer] for peer in peers if peer in self._results}
-            if not pending or required is None or any(map(required, results.values())):
-                return results
-            wait(pending, return_when=FIRST_COMPLETED)
-
-    def _run(self, peer: P) -> None:
+        patience = {peer: self._patience(peer) for peer in peers}
+        # A server that does not answer has only one probe in flight, unless its answer is required.
+        fresh = {
+            peer: self._start(peer)
+            for peer in patience
+            if patience[peer] or self._running[peer].done()
+        }
         began = time.monotonic()
-        try:
-            self._results[peer] = self._probe(peer)
-        except Exception as error:
-            self._results[peer] = error
-        if time.monotonic() - began < _PROMPT_S:
-            self._slow.discard(peer)
-        else:
-            self._slow.add(peer)
+        for peer, probe in fresh.items():
+            if wait([probe], max(0, began + patience[peer] - time.monotonic())).not_done:
+                self._overdue.add(peer)
+        while True:
+            done = [peer for peer in patience if peer in fresh and fresh[peer].done()]
+            results = {peer: fresh[peer].result()[0] for peer in done}
+            if len(done) == len(patience) or not required or any(map(required, results.values())):
+                return results
+            fresh |= {peer: self._start(peer) for peer in patience if peer not in fresh}
+            wait([fresh[peer] for peer in fresh if peer not in done], return_when=FIRST_COMPLETED)
+
+    def _patience(self, peer: P) -> float:
+        """Return how long to wait for a server, given the outcome of its last probe."""
+        last = self._running.get(peer)
+        if last is None or not last.done():
+            return 0 if peer in self._overdue else _PATIENCE_S
+        result, took = last.result()
+        if isinstance(result, Exception) and took >= min(_PATIENCE_S, self._timeout_s):
+            return 0
+        self._overdue.discard(peer)
+        return max(_PATIENCE_S, 2 * took)  # A very distant server must also get time to answer.
+
+    def _start(self, peer: P) -> Future[tuple[T | Exception, float]]:
+        """Probe a server in a new thread. Unlike an executor's, it does not delay the exit."""
+        future: Future[tuple[T | Exception, float]] = Future()
+
+        def run() -> None:
+            result: T | Exception
+            began = time.monotonic()
+            try:
+                result = self._probe(peer)
+            except Exception as error:
+                result = error
+            future.set_result((result, time.monotonic() - began))
+
+        threading.Thread(target=run, daemon=True).start()
+        self._running[peer] = future
+        return future

@@ -21,7 +21,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
@@ -119,7 +119,9 @@ class Forwarder:
     _reported_after: tuple[type[BaseException], ...] = ()
     # Called just before run() collects its results and clears the counts that it reports.
     _before_reporting: Callable[[], object] = staticmethod(lambda: None)
-    _stop_timeout_s: float | None = 3.0  # The time limit for the check in an orderly shutdown.
+    _stop_timeout_s = 3.0  # The time limit for the check in an orderly shutdown.
+    # Returns a context that raises SinkUnavailable at a monotonic time, to enforce that limit.
+    _interrupt_at: Callable[[float], AbstractContextManager[object]] = nullcontext
     _reported_lost = 0  # The part of `lost` that earlier calls of run() have reported.
     _reported_events = 0  # Likewise for `loss_events`.
     _needs_bytes = True  # Whether the values of the items are used as the bodies of the records.
@@ -259,7 +261,7 @@ class Forwarder:
                 if self.missing:
                     how = " without --strict" if self._strict else ""
                     self._warn(
-                        f"{self._sink.name}: the sink still lacks up to "
+                        f"{self._sink.name}: the sink may lack up to "
                         f"{count(self.missing, 'acked item')}; run again{how} before the queue's "
                         "retain period ends, to resend them or count them as lost"
                     )
@@ -295,10 +297,11 @@ class Forwarder:
         """Save the number of records that the sink lacks, without resending or retrying."""
         file.save(file.state)  # Otherwise close() could not clear the counts that are reported.
         reconciler = self._reconciler(file)
-        if self._stop_timeout_s is not None:
-            reconciler.deadline = time.monotonic() + self._stop_timeout_s
+        deadline = time.monotonic() + self._stop_timeout_s
+        reconciler.limit = lambda: self._interrupt_at(deadline)
         try:
-            reconciler.check()
+            with closing(self._sink):
+                reconciler.check()
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
                 reconciler.save_missing(position_of(error._kept))

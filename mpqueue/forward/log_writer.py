@@ -55,6 +55,12 @@ from mpqueue.pipeline import ONCE_ID
 _RUN = 8  # The number of consecutive records that are compared with the end of a log.
 _ENTRY, _BODY = itemgetter(0, 1), attrgetter("body")
 
+_UNIDENTIFIED = "that could not be rewritten, because the missing lines cannot be identified"
+_EMPTIED_TWICE = (
+    "because it was emptied again, and logd rewrites an emptied line only once; rotate the log by "
+    "renaming it, or keep a readable copy in the same directory"
+)
+
 
 class LogFile:
     """A `Sink` that appends the bodies of records to a file. It stays open until `release()`."""
@@ -153,7 +159,6 @@ class LogWriter(Forwarder):
 
     _state: StateFile
     _needs_bytes = False
-    _stop_timeout_s = None  # The check updates the ledger, so it cannot be left running.
 
     def __init__(
         self, queue: Queue[Any], file: LogFile, line: Callable[[Any], bytes], **options: Any
@@ -286,7 +291,7 @@ class LogWriter(Forwarder):
             file.state = file.state._replace(receipt=-1)
         self._count_as_lost(max(0, unexplained))
         if start > first:
-            self._count_as_lost(self._count_records(first, start), "were already rewritten once")
+            self._count_as_lost(self._count_records(first, start), _EMPTIED_TWICE)
         return offset_of(start)
 
     def _locate(self, last: Offset, ending: bytes) -> Offset:
@@ -346,7 +351,7 @@ class LogWriter(Forwarder):
     def _count_records(self, after: Position, until: Position) -> int:
         return sum(span.records for span in self._state.ledger.between(after, until))
 
-    def _count_as_lost(self, lost: int, why: str = "cannot be identified") -> None:
+    def _count_as_lost(self, lost: int, why: str = _UNIDENTIFIED) -> None:
         """Add `lost` to the count of lost records, and sync the state file.
 
         The count must be on disk before the log's checkpoint is updated, because the new checkpoint
@@ -357,10 +362,7 @@ class LogWriter(Forwarder):
         file.sync()
         if lost:
             self.lost_is_exact = False
-            self._warn(
-                f"{self._file.name}: the log lost at most {count(lost, 'record')} that could not "
-                f"be rewritten, because the missing lines {why}"
-            )
+            self._warn(f"{self._file.name}: the log lost at most {count(lost, 'record')} {why}")
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
         return self._format(super()._missing(reconciler))

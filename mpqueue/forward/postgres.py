@@ -235,12 +235,17 @@ class PostgresTables:
         self._queue, self._source_name = uuid.UUID(int=0), ""
         self._warned = False
         self.receipt = 0
-        self.unverified: list[str] = []
+        self._unverified: list[str] = []
         self._server: Server
         self._location = b""  # The value of _LOCATION at the last check.
         self._acked: Callable[[], str | None]
         self._plain = False  # Whether _PLAIN was true at the last check.
         self._offset: Offset = (0, 0)  # The epoch and next sequence number, as in mpq_source.
+
+    @property
+    def unverified(self) -> list[str]:
+        """The properties that the last check could not verify."""
+        return self._unverified + self._hosts.unverified
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
@@ -267,9 +272,9 @@ class PostgresTables:
                         database.create(table, *reset, create)
             self._queue = self._claim(source)
             self._check_access()
-            self._server, self.unverified = identify(self._session), []
+            self._server, self._unverified = identify(self._session), []
             if not self._server.cluster:
-                self.unverified.append(
+                self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
 
@@ -537,7 +542,8 @@ class PostgresTables:
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
             if any(words in text for words in _REFUSALS):
-                raise LoginFailed(f"{text}; check the URL's user, password and database") from error
+                kind = SinkRefused if "FATAL: database" in text else LoginFailed
+                raise kind(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):
                 text = (
                     "no host in the URL accepts writes; promote a standby, or add the primary to "

@@ -45,6 +45,10 @@ def connect(url: str, timeout_s: float, **settings: Any) -> Any:
     )
 
 
+def _address(host: dict[str, str]) -> str:
+    return f"{host.get('host') or host.get('hostaddr')}:{host.get('port') or 5432}"
+
+
 class Hosts:
     """The servers that a URL lists. A single server is never probed."""
 
@@ -60,7 +64,8 @@ class Hosts:
             {key: values[number % len(values)] for key, values in lists.items()}
             for number in range(listed if valid else 0)  # The client reports an invalid list.
         ]
-        self._peers = Peers(self._probe)
+        self._peers = Peers(self._probe, timeout_s)
+        self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 
     def primary_first(self) -> dict[str, str]:
         """Return connection settings with which a dead host is not tried before the primary."""
@@ -72,13 +77,17 @@ class Hosts:
 
     def check_only_primary(self, own: Server) -> None:
         """Raise SinkChanged if another server of the same cluster accepts writes."""
-        others = [
-            number
-            for number, host in enumerate(self._hosts)
-            if f"{host.get('host')}:{host.get('port') or 5432}" != own.address
-        ]
-        for other in self._peers.ask(others).values():
-            if isinstance(other, Exception):  # The server is a standby or cannot be reached.
+        others = [n for n, host in enumerate(self._hosts) if _address(host) != own.address]
+        found = self._peers.ask(others)
+        self.unverified = []
+        for number in others:
+            other = found.get(number)
+            if not isinstance(other, Server):
+                if "read-only" not in str(other):  # A standby rejects the probe with these words.
+                    self.unverified.append(
+                        f"whether {_address(self._hosts[number])} also accepts writes, because it "
+                        "did not answer"
+                    )
                 continue
             if other.cluster == own.cluster and other.started != own.started:
                 raise SinkChanged(

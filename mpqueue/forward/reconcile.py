@@ -25,7 +25,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, NoReturn
@@ -51,7 +51,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue._util.plural import count
-from mpqueue.forward import background, history
+from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
@@ -147,8 +147,8 @@ class Reconciler:
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.has_connected = False
         """Whether the state file is known to describe this sink."""
-        self.deadline: float | None = None
-        """If set, `check()` gives up at this monotonic time, and must be the sink's last use."""
+        self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
+        """Returns a context that limits the time to open the sink and read its offset."""
         self.ledger = file.ledger
         if file.corrupt:
             warn(f"{queue.path}: the `{file.name}` file is corrupt, so the ledger is lost")
@@ -474,20 +474,10 @@ class Reconciler:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         descriptors.reserve_standard_streams()
-        self._sink.close()
-        if self.deadline is None:
+        with self.limit():
+            self._sink.close()
             self._sink.open(source)
             return self._sink.last_offset()
-
-        def read() -> Offset | None:
-            with closing(self._sink):  # A connection may be usable only in its own thread.
-                self._sink.open(source)
-                return self._sink.last_offset()
-
-        try:
-            return background.start(read).result(self.deadline - time.monotonic())
-        except TimeoutError:
-            raise SinkUnavailable("the sink did not answer in time") from None
 
     def _explains(self, last: Offset, state: State) -> bool:
         position = position_of(last)

@@ -194,7 +194,7 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
-        self.unverified = []
+        self.unverified = list(self._primary.unverified)
         if not policy:
             self.unverified.append("whether the server evicts keys, because INFO is not permitted")
         if "appendfsync" not in settings:

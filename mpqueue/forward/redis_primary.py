@@ -117,7 +117,8 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
-        self._sentinels = Peers(self._ask_sentinel)
+        self._sentinels = Peers(self._ask_sentinel, self._settings["socket_timeout"])
+        self.unverified: list[str] = []  # Describes the sentinels that did not answer.
 
     def connect(self, key: str) -> Any:
         """Return a client with a single connection to the current primary for `key`."""
@@ -166,6 +167,11 @@ class Primary:
         results = self._sentinels.ask(
             self._listed, lambda result: isinstance(result, _View) and name in result.names
         )
+        self.unverified = [
+            f"which primary the sentinel {host}:{port} names, because it did not answer"
+            for host, port in self._listed
+            if not isinstance(results.get((host, port)), _View)
+        ]
         views = [result for result in results.values() if isinstance(result, _View)]
         if any(view.is_up for view in views):
             return max(views, key=lambda view: (view.epoch, view.is_up)).primary

@@ -8,11 +8,14 @@ from __future__ import annotations
 import argparse
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.signals import Interrupts
+from mpqueue.cli.support.watchdog import Expired, watchdog
 from mpqueue.forward import Forwarder, Sink, SinkLost, SinkRefused, SinkUnavailable, open_sink
 
 EXAMPLES = """\
@@ -177,6 +180,7 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     failed, stopped = True, False
     forwarder._reported_after = (exit_codes.Terminated,)
     forwarder._before_reporting = Interrupts.finalize_status
+    forwarder._interrupt_at = _interrupt_at
     try:
         forwarder.run(
             once=once,
@@ -201,6 +205,15 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
     if forwarder.loss_events or forwarder.lost or forwarder.missing:
         return exit_codes.CORRUPT
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
+
+
+@contextmanager
+def _interrupt_at(deadline: float) -> Iterator[None]:
+    try:
+        with watchdog.interrupt_at(deadline):
+            yield
+    except Expired:
+        raise SinkUnavailable("the sink did not answer in time") from None
 
 
 def _sink(args: argparse.Namespace) -> Sink:

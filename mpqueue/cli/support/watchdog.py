@@ -5,13 +5,19 @@ buffered output) and would block on the same full pipe. After the signal, a time
 periodically whether each stream is writable. A stream that stays full is disconnected: stdout is
 replaced with a broken pipe, and stderr with /dev/null. The timer's SIGALRM interrupts the blocked
 write, and Python retries the write on the replacement descriptor.
+
+A process has only one such timer, so it also enforces the time limits of cleanup code.
 """
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
 import select
 import signal
+import time
+from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
@@ -21,12 +27,17 @@ SAMPLE_S = 0.05
 STALLED_SAMPLES = 20
 
 
+class Expired(BaseException):
+    """Raised at a deadline. It is not an Exception, so that retry loops do not catch it."""
+
+
 class OutputWatchdog:
     """Disconnects each standard output stream that stays full for one second."""
 
     def __init__(self) -> None:
         self._full_samples: dict[int, int] = {}
         self._previous: Any = None
+        self._deadline = math.inf
 
     @property
     def stdout_stalled(self) -> bool:
@@ -47,6 +58,16 @@ class OutputWatchdog:
             signal.signal(signal.SIGALRM, self._previous)
             self._full_samples = {}
 
+    @contextlib.contextmanager
+    def interrupt_at(self, deadline: float) -> Iterator[None]:
+        """Start the timer, and raise Expired in the block at the monotonic time `deadline`."""
+        self.start()
+        try:
+            self._deadline = deadline
+            yield
+        finally:
+            self._deadline = math.inf
+
     def _sample(self, number: int, frame: FrameType | None) -> None:
         for descriptor, samples in self._full_samples.items():
             if samples < STALLED_SAMPLES:
@@ -56,6 +77,9 @@ class OutputWatchdog:
                     # Writes to stdout must fail. With /dev/null, they would succeed and the
                     # discarded items would be acked.
                     (break_pipe if descriptor == STDOUT else discard)(descriptor)
+        if time.monotonic() >= self._deadline:
+            self._deadline = math.inf
+            raise Expired
 
 
 def break_pipe(descriptor: int) -> None:

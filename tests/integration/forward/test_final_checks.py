@@ -10,6 +10,7 @@ import shutil
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -98,24 +99,31 @@ def test_sigterm_during_a_backoff_checks_the_sink(open_queue: OpenQueue) -> None
     assert running.missing == 1
 
 
-def test_the_check_after_sigterm_abandons_a_sink_that_hangs(open_queue: OpenQueue) -> None:
-    def hang() -> None:
-        sink.open = lambda source: released.wait()
-        raise Terminated
+@pytest.mark.parametrize("hangs", [False, True])
+def test_the_check_after_sigterm_runs_in_the_calling_thread_with_a_time_limit(
+    open_queue: OpenQueue, forward_once: ForwardOnce, hangs: bool
+) -> None:
+    def connect(source: object) -> None:
+        threads.append(threading.current_thread())
+        while hangs:
+            with suppress(Exception):  # A sink's own retries must not defeat the limit.
+                threading.Event().wait()
 
-    sink: Any = MemorySink()
-    released, warnings = threading.Event(), list[str]()
-    running = Forwarder(open_queue(), sink, on_warning=warnings.append)
-    running._reported_after, running._stop_timeout_s = (Terminated,), 0.01
-    with pytest.raises(Terminated):
-        running.run(heartbeat=hang)
-    released.set()
-    assert warnings == ["memory: the final check failed: the sink did not answer in time"]
+    sink, threads = MemorySink(), list[threading.Thread]()
+    open_queue().put(b"1")
+    with (
+        mock.patch("mpqueue.cli.commands.forward.open_sink", return_value=sink),
+        mock.patch.object(Forwarder, "_stop_timeout_s", 0.2 if hangs else 3600),
+        after_the_first_batch(lambda: setattr(sink, "open", connect), terminate=True),
+    ):
+        text = forward_once("memory:", code=143)
+    assert threads == [threading.current_thread()]
+    assert ("the final check failed: the sink did not answer in time" in text) == hangs
 
 
 @pytest.mark.parametrize("kind", ["redis", "postgres"])
 def test_a_peer_that_hangs_blocks_neither_connections_nor_checks(
-    open_queue: OpenQueue, kind: str
+    open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], kind: str
 ) -> None:
     """The timeout is so long that the test would not finish if it waited for the peer."""
     q = open_queue()
@@ -129,6 +137,8 @@ def test_a_peer_that_hangs_blocks_neither_connections_nor_checks(
             hung.setblocking(False)
             with hung.accept()[0], pytest.raises(BlockingIOError):  # All checks share one probe.
                 hung.accept()
+            assert main(["forward", q.path, url, "--check"]) == 0
+            assert f"{hung.getsockname()[1]} " in capfd.readouterr().err.partition("unknown:")[2]
     assert not len(q)
 
 
@@ -257,6 +267,21 @@ def test_forwarding_waits_while_two_postgres_servers_are_primaries(
         old.kill()
         assert " 0 lost" in forward_once(url)
         assert bodies(new, q) == [b"1", b"2", b"3"]
+
+
+def test_a_postgres_database_that_is_dropped_before_sigterm_is_refused(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    for pair in run_server("postgres", PostgresPair):
+        node = pair.nodes[1]
+        psycopg = pytest.importorskip("psycopg")
+        url = f"postgresql://tester:{PASSWORD}@{hosts([node])}/"
+        with psycopg.connect(f"{url}postgres", autocommit=True) as client:
+            client.execute("CREATE DATABASE dropped TEMPLATE postgres")
+            drop = partial(client.execute, "DROP DATABASE dropped WITH (FORCE)")
+            with after_the_first_batch(drop, terminate=True):
+                assert "does not exist" in forward_once(f"{url}dropped", "--create", code=7)
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")

@@ -326,3 +326,37 @@ def test_a_repeated_line_does_not_confirm_an_older_log(spool: Path, out: Path) -
     os.unlink(f"{out}.mark")
     os.truncate(out, 4)
     assert (_write(spool, out, ""), _text(out)) == (exit_codes.CORRUPT, "0131")
+
+
+def test_logd_notices_that_the_log_is_emptied_while_it_rewinds(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rewind_and_empty(*arguments: Any) -> Any:
+        monkeypatch.setattr(LogWriter, "_rewind", rewind)
+        position = rewind(*arguments)
+        os.truncate(out, 0)
+        return position
+
+    rewind = LogWriter._rewind
+    _write(spool, out, "0123")
+    os.truncate(out, 4)
+    monkeypatch.setattr(LogWriter, "_rewind", rewind_and_empty)
+    assert (_write(spool, out, ""), _text(out)) == (exit_codes.OK, "0123")
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("running", [False, True])
+def test_logd_rewrites_a_log_that_was_emptied_with_echo_and_then_rotated(
+    spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, running: bool
+) -> None:
+    def empty_and_rotate(*_: object) -> None:
+        if not rotated.exists() and out.exists() and _text(out):
+            out.write_text("\n")
+            out.rename(rotated)
+
+    rotated = out.with_name("out.1")
+    if running:
+        monkeypatch.setattr("mpqueue.cli.support.sd_notify.Notifier.alive", empty_and_rotate)
+    _write(spool, out, "01")
+    empty_and_rotate()
+    assert (_write(spool, out, "2"), _text(out)) == (exit_codes.OK, "012")
