@@ -239,11 +239,11 @@ def test_the_suggested_max_bytes_allows_for_unused_space_in_segments(path: Path,
 def test_exec_uses_the_space_that_it_freed_for_a_dead_letter(path: Path) -> None:
     with mpqueue.Queue(path, segment_size=1 << 20, max_attempts=1) as q:
         q.put(b"bad")
-        q.put_many([bytes(900_000)] * 6, atomic=False)
+        q.put_many([b"x" * 900_000] * 6, atomic=False)
     limit(path, size=0)
     command = [sys.executable, "-P", "-m", "mpqueue", "exec", path, "--until-empty", "--"]
     done = forked.run(
-        [*command, "sh", "-c", "test $(wc -c) != 3"], capture_output=True, text=True, timeout=60
+        [*command, "sh", "-c", "test $(wc -c) != 4"], capture_output=True, text=True, timeout=60
     )
     assert "6 done, 1 failed attempt, 1 dead letter" in done.stderr
     with mpqueue.Queue(path) as q:
