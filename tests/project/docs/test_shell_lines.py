@@ -33,7 +33,7 @@ LINES = sorted(
         for _, block in blocks(
             "", ("shell.md", "tutorial.md", "transactions.md", *PAGES_WITH_FILES)
         )
-        for line in block.splitlines()
+        for line in block.replace("\\\n", "").splitlines()
         if re.search(r"\bmpqueue [a-z-]", line) and ".venv" not in line
     }
 )
