@@ -15,10 +15,10 @@ from __future__ import annotations
 
 import enum
 import inspect
-from functools import lru_cache
 from types import CodeType, FrameType
 
 from mpqueue._util.call_stack import is_application
+from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
 from mpqueue._util.yield_check import follows_yield
 from mpqueue.exceptions import UnsettledItem
@@ -38,16 +38,18 @@ class Verdict(enum.IntEnum):
     YIELDS = 3  # The function can yield or return the value to its caller before task_done().
 
 
-def _is_relevant(code: CodeType) -> bool:
+def _new_offsets(code: CodeType) -> set[int] | None:
+    """Return an empty set for a function's get() calls, or None if it needs no check."""
     flags, name = code.co_flags, code.co_name
-    return bool(flags & _GENERATOR) or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
+    relevant = flags & _GENERATOR or name in _NEXT or not _INTERRUPTS.isdisjoint(code.co_names)
+    return set() if relevant else None
 
 
 class TaskFlow:
     """The positions at which the application's functions have called get() on one queue."""
 
     def __init__(self) -> None:
-        self._gets: dict[CodeType, frozenset[int]] = {}
+        self._gets = code_cache(_new_offsets)
 
     def record_get(self, frames: list[FrameType]) -> None:
         """Record where a get() call is being made, for the calling functions that need checking.
@@ -56,8 +58,8 @@ class TaskFlow:
         a `__next__()` or `__anext__()` method, or mentions one of the exceptions in _INTERRUPTS.
         """
         for frame in frames:
-            if _is_relevant(code := frame.f_code):
-                self._gets[code] = self._gets.get(code, frozenset()) | {frame.f_lasti}
+            if (gets := self._gets(frame.f_code)) is not None:
+                gets.add(frame.f_lasti)
 
     def check_done(self, frames: list[FrameType]) -> Verdict:
         """Return the most severe verdict for the functions on the stack of a task_done() call.
@@ -68,9 +70,9 @@ class TaskFlow:
         worst = Verdict.PLAIN
         for index, frame in enumerate(frames):
             # Skip the event loop's own frames. Trio, for example, runs its loop in a generator.
-            if not (_is_relevant(code := frame.f_code) and is_application(frame)):
+            if (gets := self._gets(code := frame.f_code)) is None or not is_application(frame):
                 continue
-            verdict = _judge(code, self._gets.get(code, frozenset()), frame.f_lasti)
+            verdict = _judge(code, frozenset(gets), frame.f_lasti)
             if verdict is Verdict.YIELDS:
                 # A generator that implements a context manager may yield, because it is resumed
                 # only after its caller's `with` block has ended.
@@ -86,7 +88,7 @@ class TaskFlow:
         return worst
 
 
-@lru_cache(maxsize=256)
+@code_cache
 def _judge(code: CodeType, known_gets: frozenset[int], offset: int) -> Verdict:
     """Classify a task_done() call by the paths that lead to it in the bytecode of `code`.
 

@@ -83,9 +83,9 @@ def warn_at_exit() -> None:
         tasks.warn_unacked()
 
 
-def _application_stack() -> set[CodeType]:
-    """Return the application's functions that are running in this thread."""
-    return {frame.f_code for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}
+def _application_stack() -> set[int]:
+    """Return the id() of the code of each application function that is running in this thread."""
+    return {id(frame.f_code) for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +98,7 @@ class _Delivery:
 class _PerThread(threading.local):
     # The application's functions that were on the stack when this thread's last get() raised an
     # exception. It is None if that get() succeeded.
-    failed_get: set[CodeType] | None = None
+    failed_get: set[int] | None = None
     interrupts: int | None = None  # The value of interrupts() when the thread's last get() ended.
 
 

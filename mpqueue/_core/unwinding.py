@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
 from mpqueue._util.call_stack import Stack, capture, is_application, running_loop
+from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -150,7 +151,7 @@ def _cancellation() -> Unwinding | None:
     return found
 
 
-@functools.lru_cache(maxsize=128)
+@code_cache
 def _propagates(code: CodeType, offset: int) -> bool:
     """Return whether the exception handler that is running at `offset` passes the exception on.
 

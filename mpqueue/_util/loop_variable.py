@@ -9,8 +9,9 @@ loop variable refers to.
 from __future__ import annotations
 
 import dis
-from functools import lru_cache
 from types import CodeType, FrameType
+
+from mpqueue._util.code_cache import code_cache
 
 _STEPS = ("FOR_ITER", "GET_ANEXT")
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_DEREF")
@@ -25,7 +26,7 @@ def is_loop_variable(frame: FrameType, value: object) -> bool:
     return name is not None and frame.f_locals.get(name) is value
 
 
-@lru_cache(maxsize=128)
+@code_cache
 def _target(code: CodeType, offset: int) -> str | None:
     rest = (each for each in dis.get_instructions(code) if each.offset >= offset)
     step = next(rest, None)

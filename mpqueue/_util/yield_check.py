@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import dis
 import sys
-from functools import lru_cache
 from types import CodeType, FrameType
 
+from mpqueue._util.code_cache import code_cache
 from mpqueue.exceptions import UnsettledItem
 
 _ENTER = ("__enter__", "__aenter__")
@@ -47,7 +47,7 @@ def refuse_yield(depth: int = 0) -> None:
         frame = caller
 
 
-@lru_cache(maxsize=128)
+@code_cache
 def _block_yields(code: CodeType, offset: int) -> bool | None:
     """Return whether the `with` block of the call at bytecode `offset` contains a yield.
 

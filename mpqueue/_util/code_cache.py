@@ -1,0 +1,32 @@
+"""Cache facts about code objects.
+
+`functools.lru_cache` is unsuitable, because every hash of a code object hashes all of the functions
+that it contains. A lookup for a script's top-level code would get slower as the script grows.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable
+from types import CodeType
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def code_cache(function: F) -> F:
+    """Cache the results of `function(code, *args)` for as long as the code object exists."""
+    entries: dict[tuple[int, tuple[Any, ...]], tuple[Any, weakref.ref[CodeType]]] = {}
+
+    def compute(code: CodeType, args: tuple[Any, ...]) -> tuple[Any, object]:
+        key = id(code), args
+        # Remove the entry before another code object can receive the same id().
+        reference = weakref.ref(code, lambda _: entries.pop(key, None))
+        return entries.setdefault(key, (function(code, *args), reference))
+
+    @functools.wraps(function)
+    def cached(code: CodeType, *args: Any) -> Any:
+        return (entries.get((id(code), args)) or compute(code, args))[0]
+
+    return cast(F, cached)
