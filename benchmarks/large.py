@@ -30,6 +30,17 @@ class _Mpqueue(systems.Mpqueue):
             yield
 
 
+class _PicklingFifo(systems.FasterFifo):
+    """faster-fifo with its default serializer, which adds a copy in each process."""
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value=value)
+        self.name = "faster-fifo with pickle"
+
+    def prepare(self, directory: Path) -> None:
+        self.queue = load("faster_fifo").Queue(max_size_bytes=64 << 20)
+
+
 class _HashAndWrite(systems.System):
     name = "XXH64 + write + fdatasync"
     note = "baseline without a queue"
@@ -49,10 +60,10 @@ class _HashAndWrite(systems.System):
 
 
 class _HashAndCopy(systems.System):
-    """An upper bound for a queue with checksums. The two processes share nothing."""
+    """The copies and checksums of a transfer, without a queue. The processes share nothing."""
 
     name = "copy + XXH64"
-    note = "upper bound"
+    note = "baseline without a queue"
 
     def __init__(self, body: bytes) -> None:
         self.body = body
@@ -83,8 +94,10 @@ def _compare(
     consumers = int(isinstance(other, systems.FasterFifo))
     contenders = harness.available(*ours, other)
     report = harness.Report(title, [harness.Row(each.name, [], each.note) for each in contenders])
-    for _ in range(options.rounds):
-        for row, system in zip(report.rows, contenders, strict=True):
+    turns = list(zip(report.rows, contenders, strict=True))
+    for _ in range(2 * options.rounds):  # The speed of large writes varies more than other rates.
+        turns.reverse()
+        for row, system in turns:
             row.rates.append(harness.run_once(system, 1, consumers, items, options.directory))
     for each in ours:
         label = f"{each.name} relative to {other.name}"
@@ -135,8 +148,12 @@ def measure(options: harness.Options) -> Iterator[harness.Report]:
     """Report the transfer of large items, durable puts of them, and a drain from the disk."""
     frame, photo = os.urandom(FRAME), os.urandom(100_000)
     title = "Items of 6 MB, 1 producer -> 1 consumer"
-    ours = _Mpqueue("none", value=frame), _HashAndCopy(frame)
-    yield _compare(options, title, 600, systems.FasterFifo(value=frame), *ours)
+    ours, pickling = _Mpqueue("none", value=frame), _PicklingFifo(frame)
+    fifo = systems.FasterFifo(value=frame)
+    report = _compare(options, title, 600, fifo, ours, _HashAndCopy(frame), pickling)
+    label = f"{ours.name} relative to {pickling.name}"
+    report.ratio("large/pickling", label, ours.name, pickling.name)
+    yield report
     for label, body, items in ("100 KB", photo, 1000), ("6 MB", frame, 30):
         title = f"Durable puts of {label}"
         yield _compare(options, title, items, _HashAndWrite(body), _Mpqueue("group", value=body))

@@ -173,9 +173,10 @@ class _Inherited(System):
 class MultiprocessingQueue(_Inherited):
     name = "multiprocessing.Queue"
     note = "in memory"
+    maxsize = 0
 
     def prepare(self, directory: Path) -> None:
-        self.queue = multiprocessing.get_context("fork").Queue()
+        self.queue = multiprocessing.get_context("fork").Queue(self.maxsize)
 
 
 class ThreadQueue(_Inherited):

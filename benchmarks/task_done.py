@@ -94,15 +94,23 @@ class PickleOnly(systems.System):
         yield
 
 
+class Bounded(systems.MultiprocessingQueue):
+    """The standard queue with backpressure. Without a limit, its producer buffers every item."""
+
+    name = "multiprocessing.Queue(1000)"
+    maxsize = 1000
+
+
 def _dicts(options: harness.Options) -> harness.Report:
     ours = systems.MpqueueGet("none", value=EVENT, codec="unsafe-pickle")
     standard = systems.MultiprocessingQueue(EVENT)
     ours.note, standard.note = "put, get, task_done", "put, get"
-    contenders = [ours, standard, PickleOnly()]
+    contenders = [ours, standard, Bounded(EVENT), PickleOnly()]
     rows = harness.interleave(contenders, options, producers=1, consumers=1)
     report = harness.Report("Pickled dicts, 1 producer, 1 consumer", rows)
     report.ratio("task_done/dicts", f"relative to {standard.name}", ours.name, standard.name)
     report.ratio("task_done/dicts/limit", "upper bound of that", PickleOnly.name, standard.name)
+    report.ratio("task_done/dicts/bounded", f"relative to {Bounded.name}", ours.name, Bounded.name)
     return report
 
 
