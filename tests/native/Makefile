@@ -68,10 +68,16 @@ $(BUILD)/binding/_native.abi3.so: $(BINDING) $(asan_core)
 	$(CC) $(ASAN) -shared -pthread $^ -o $@
 
 # These builds are not optimized, because compiling takes longer than running the tests.
-$(eval $(call core,musl,-O0))
+$(eval $(call core,musl,-O0 -fPIC))
 $(eval $(call rules,musl,-O0))
 $(BUILD)/musl/%: override CC := musl-gcc
-check-musl: $(TESTS:%=$(BUILD)/musl/test_%)
+$(BUILD)/musl/load: load.c
+	@mkdir -p $(@D)
+	$(CC) $(FLAGS) $< -o $@
+$(BUILD)/musl/core.so: $(musl_core)
+	$(CC) -shared $^ -o $@
+check-musl: $(TESTS:%=$(BUILD)/musl/test_%) | $(BUILD)/musl/load $(BUILD)/musl/core.so
+	$(BUILD)/musl/load $(BUILD)/musl/core.so
 	@set -e; for test in $^; do echo "== $$test"; $$test; done
 
 EMULATED := -O0 -static emulator.c -Wl,--wrap=madvise,--wrap=munmap

@@ -15,6 +15,7 @@
 #include <stdint.h>
 
 #include "base/atomic.h"
+#include "base/util.h"
 
 struct mpq_mutex {
     _Atomic uint32_t held;
@@ -25,7 +26,7 @@ struct mpq_mutex {
 
 /* Debug builds record the owning thread, so that locking preconditions can be asserted. */
 #ifndef NDEBUG
-extern __thread char mpq_thread_marker __attribute__((tls_model("initial-exec")));
+extern MPQ_THREAD_LOCAL char mpq_thread_marker;
 #define MPQ_MUTEX_SET_OWNER(mutex, thread) mpq_store((mutex)->owner, thread)
 #define MPQ_MUTEX_OWNED(mutex) (mpq_load((mutex)->owner) == &mpq_thread_marker)
 #else

@@ -14,6 +14,15 @@
  * keeps fewer variables in registers in a function that calls sigsetjmp. */
 #define MPQ_NOINLINE __attribute__((noinline))
 
+/* Declares a thread-local variable that a signal handler may use. In a library that is loaded with
+ * dlopen(), glibc may call malloc() on the first access unless the model is initial-exec. musl
+ * never allocates on access, and cannot load a library that uses that model. */
+#ifdef __GLIBC__
+#define MPQ_THREAD_LOCAL _Thread_local __attribute__((tls_model("initial-exec")))
+#else
+#define MPQ_THREAD_LOCAL _Thread_local
+#endif
+
 /* Marks a parameter that a callback must accept but does not need. */
 #define MPQ_UNUSED __attribute__((unused))
 

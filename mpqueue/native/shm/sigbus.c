@@ -34,7 +34,7 @@
 #include "shm/config.h"
 #include "shm/handle.h"
 
-__thread struct mpq_guard *mpq_guard_top;
+MPQ_THREAD_LOCAL struct mpq_guard *mpq_guard_top;
 
 /* A registered control mapping. Nodes are never freed, so the handler can traverse the list at
  * any time. */
@@ -143,10 +143,10 @@ static void take_default_action(int signal_number, bool fault)
  *
  * A handler that exits by longjmp leaves stale values here. A call therefore counts as nested only
  * if its stack frame is deeper than `frame`. Otherwise `depth` restarts at 0. */
-static __thread struct {
+static MPQ_THREAD_LOCAL struct {
     uintptr_t frame; /* stack frame of the innermost handler that is forwarding a signal, or 0 */
     unsigned depth;
-} chain __attribute__((tls_model("initial-exec")));
+} chain;
 
 static bool chain_has_cycle(void)
 {

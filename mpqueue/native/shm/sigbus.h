@@ -5,6 +5,7 @@
 #include <assert.h>
 #include <setjmp.h>
 
+#include "base/util.h"
 #include "shm/file_lock.h"
 #include "shm/handle.h"
 
@@ -18,7 +19,7 @@ struct mpq_guard {
     uint32_t claimed_count; /* number of consecutive frames in the claim */
 };
 
-extern __thread struct mpq_guard *mpq_guard_top __attribute__((tls_model("initial-exec")));
+extern MPQ_THREAD_LOCAL struct mpq_guard *mpq_guard_top;
 
 void mpq_guard_install(void);
 
