@@ -1,11 +1,9 @@
 """Write the output of successful jobs to the pipe on stdout, one job at a time, without blocking.
 
-When a job is acked depends on the program that reads the pipe. `mpqueue put` and `mpqueue import`
+A job is acked when the last byte of its output has left the pipe. `mpqueue put` and `import`
 identify themselves and their input format before they read (see `pipe_format`), and remove an item
 from the pipe only after they have stored it. For these readers, the relay makes sure that each
-job's output ends with a complete item, for example by adding a newline, and acks the job when its
-last byte has left the pipe. For any other reader, the job is acked when its output has been
-written.
+job's output ends with a complete item, for example by adding a newline.
 
 At first the kind of reader is unknown, so only the first job's output is written. If the reader
 reads it without having identified itself, it is an ordinary program.
@@ -81,7 +79,7 @@ class StdoutRelay(OutputRelay):
     def take(self, signalled: bool) -> Items:
         self._pump()
         gone = stdout_pipe.reader_gone()
-        delivered = self._written - (0 if self._form == _ORDINARY else self._reader.unread())
+        delivered = self._written - self._reader.unread()
         items: list[Item[Any]] = []
         # Ack nothing after the watchdog has replaced a stalled stdout. The replacement is an empty
         # pipe, so all output would wrongly appear to have been read.

@@ -117,6 +117,16 @@ def test_jobs_do_not_wait_for_an_ordinary_reader(rig: Rig) -> None:
     assert (process.communicate()[0], process.returncode, len(rig.q)) == (b"1\n2\n3\n", 0, 0)
 
 
+@pytest.mark.parametrize("words", [["exec", *LINE], ["work", "builtins:print", "-j1"]])
+def test_items_stay_queued_until_their_output_is_read(rig: Rig, words: list[str]) -> None:
+    rig.q.put_many([b"1", b"2", b"3"])
+    argv = [*EXEC[:-1], words[0], "--until-empty", rig.q.path, *words[1:]]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, bufsize=0) as process:
+        process.stdout.readline()
+        process.stdout.read(1)
+    assert (process.returncode, len(rig.q)) == (141, 2)
+
+
 @pytest.mark.parametrize(
     ("command", "count", "size"),
     [
