@@ -23,8 +23,9 @@ class Batch(Generic[T]):
     """A group of items that are put atomically. Create one with `Queue.batch()`.
 
     Leaving a `with` block normally commits the batch, and an exception discards it. If the commit
-    at the end of the block fails, the batch is emptied too. If a batch with uncommitted items is
-    garbage-collected, they are discarded with a RuntimeWarning.
+    at the end of the block fails, the batch is emptied too. A RuntimeWarning reports items that
+    are discarded because the batch is garbage-collected, or because `sys.exit(0)` or the closing of
+    a generator ends the block.
 
     Code that appends to a batch while it processes an item must commit the batch before the item is
     acked. Otherwise `with item:`, `task_done()` and `Inbox.once()` raise `UnsettledItem` instead of
@@ -125,10 +126,13 @@ class Batch(Generic[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: object, *_: object) -> None:
         try:
             if kind is None and (self._entries or self.seqs is None):
                 self.commit()
+            elif kind is GeneratorExit or (isinstance(error, SystemExit) and not error.code):
+                # These exceptions leave no traceback and no failing exit status.
+                self._warn_discarded(len(self), f"call commit() before {error!r} ends the block")
         finally:
             self._entries.clear()
 
@@ -137,12 +141,15 @@ class Batch(Generic[T]):
             # Replace the items with one placeholder, which frees their bodies. An enclosing `with
             # item:` block watches this list, and refuses to ack as long as the list is not empty.
             self._entries[:] = [(b"", None, None)]
+        self._warn_discarded(lost, "use `with q.batch()` or call commit()")
+
+    def _warn_discarded(self, lost: int, remedy: str) -> None:
         if lost and self._pid == os.getpid():
             warnings.warn(
                 f"{self._queue.path}: a batch was dropped without commit(): {lost} "
-                "appended items were not put; use `with q.batch()` or call commit()",
+                f"appended items were not put; {remedy}",
                 RuntimeWarning,
-                stacklevel=2,
+                stacklevel=3,
             )
 
     def _check_process(self) -> None:

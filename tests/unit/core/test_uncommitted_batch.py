@@ -226,3 +226,15 @@ def test_a_canceled_put_does_not_prevent_the_ack(source: Any, out: mpqueue.Queue
 
     asyncio.run(main())
     assert (len(queue), len(out)) == (0, 0)
+
+
+@pytest.mark.parametrize("error", [SystemExit(0), GeneratorExit()], ids=repr)
+def test_a_silent_exception_does_not_discard_a_batch_silently(
+    spool: Path, error: BaseException
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        warning = pytest.warns(RuntimeWarning, match="were not put")
+        with warning, pytest.raises(type(error)), q.batch() as batch:
+            batch.append(b"item")
+            raise error
+        assert len(q) == 0
