@@ -79,10 +79,8 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
 
     Any callback that an event loop runs outside a task is treated as a done callback.
 
-    The second result is None if the future succeeded or the callback handles the failure. A
-    callback is assumed to handle it if its code mentions the future's `result` or `exception`
-    method. A cancellation, Ctrl-C or a broken executor is never considered handled, and is returned
-    as an `interruption()`.
+    The second result is None if the future succeeded. A cancellation, Ctrl-C or a broken executor
+    is returned as an `interruption()`.
     """
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
@@ -91,9 +89,7 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
         loop = running_loop()
         if loop is None or sys.modules["asyncio"].current_task(loop) is not None:
             return False, None
-    handled = False
     for frame in takewhile(is_application, stack.frames):
-        handled |= not {"result", "exception"}.isdisjoint(frame.f_code.co_names)
         names, rest, _, values = inspect.getargvalues(frame)
         arguments: list[Any] = [*map(values.get, names), *values.get(rest or "", ())]
         for future in arguments:
@@ -105,7 +101,7 @@ def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
                 error = getattr(future, "_exception", None)
                 if error is not None and _is_interruption(error):
                     return True, interruption()
-                if error is not None and not handled:
+                if error is not None:
                     return True, Unwinding(type(error), get_ident(), {})
     return True, None
 

@@ -233,12 +233,12 @@ def test_a_done_callback_can_send_the_call_to_a_thread(
     assert left(q) == expected and q.unfinished_tasks == 2
 
 
-def test_a_done_callback_can_handle_the_failure(q: Any) -> None:
+def test_a_done_callback_that_inspects_the_failure_does_not_ack(q: Any) -> None:
     q.get()
     future: Future[None] = Future()
     future.add_done_callback(lambda done: (done.exception(), q.task_done()))
     end(future, "failed")
-    assert left(q) == (2, 0)
+    assert left(q) == (2, 1)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), BrokenExecutor()], ids=repr)
