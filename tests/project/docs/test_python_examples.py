@@ -94,7 +94,7 @@ AROUND = {
         """,
         'assert "x" in open("out").read()',
     ),
-    "forward-2": (
+    "custom_sink-1": (
         """
         from collections.abc import Sequence
         from typing import Protocol
