@@ -50,7 +50,19 @@ def _skip_tuple_fields(
     return True if is_field and app.env.docname == "reference/api/admin" else None
 
 
+def _link_api_names(
+    app: Sphinx, kind: str, name: str, member: object, options: object, lines: list[str]
+) -> None:
+    """Turn names such as `Options` and `Queue.put()` in a docstring into links.
+
+    Lowercase names stay as they are, because an argument can have the same name as a method.
+    """
+    pattern = r"(?<![`:])`((?:mpqueue\.|[A-Z][a-z])[\w.]*)(\(\))?`(?!`)"
+    lines[:] = [re.sub(pattern, r":py:obj:`\1\2 <\1>`", line) for line in lines]
+
+
 def setup(app: Sphinx) -> None:
     """Register the hooks above."""
     app.connect("source-read", _insert_subcommand_help)
     app.connect("autodoc-skip-member", _skip_tuple_fields)
+    app.connect("autodoc-process-docstring", _link_api_names)
