@@ -553,13 +553,15 @@ def _as_container(select: Any) -> Container[int | str]:
 def letters_of(view: Inspection, cipher: FieldCipher | None = None) -> Iterator[DeadLetter]:
     """Yield the intact dead letters in an inspection of `dead/`, and log any corrupt ones."""
     for record in view.items():
-        yield letter_of(record, record.extension, cipher)
+        yield to_dead_letter(record, record.extension, cipher)
     if view.unreadable:
         skipped = count(view.unreadable, "dead letter", "are")
         log.warn("%s: %s corrupt and left out; run `mpqueue verify --deep`", view.path, skipped)
 
 
-def letter_of(item: Any, entries: Mapping[int, bytes], cipher: FieldCipher | None) -> DeadLetter:
+def to_dead_letter(
+    item: Any, entries: Mapping[int, bytes], cipher: FieldCipher | None
+) -> DeadLetter:
     """Build a dead letter from a stored item and its metadata entries.
 
     `item` comes from `mpqueue.inspect()` or from a `StoreQueue`. If `cipher` is given, it decrypts

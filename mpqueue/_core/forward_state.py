@@ -123,7 +123,7 @@ class StateFile:
             # skip any.
             self.rebase(())
         self._rewrite_at = _REWRITE_BYTES + 2 * len(_snapshot(self.ledger))
-        self._behind = False  # Whether the file lacks a change because the disk was full.
+        self._unsaved = False  # Whether the file lacks a change because the disk was full.
         self._synced = time.monotonic()
         self._changed = False
         self._name_synced = False
@@ -177,24 +177,24 @@ class StateFile:
         an error: the changes stay in memory, and a later call tries to write them.
         """
         entries = b"".join(self._pending)
-        if entries and not self._behind:
+        if entries and not self._unsaved:
             if self._write(entries, sector_record.SIZE + self._size):
                 self._size += len(entries)
             else:
-                self._behind = True
+                self._unsaved = True
         self.state = state
         self._commit(state._replace(size=self._size))
         self._pending.clear()
         due = time.monotonic() - self._synced >= SYNC_S
-        if self._size > self._rewrite_at or (self._behind and due):
+        if self._size > self._rewrite_at or (self._unsaved and due):
             self._rewrite()
         if due:
             self.sync()
 
     def _commit(self, state: State) -> None:
-        stored = state._replace(running=UNSAVED) if self._behind else state
+        stored = state._replace(running=UNSAVED) if self._unsaved else state
         header = stored.pack()
-        self._behind |= not self._write(header, 0)
+        self._unsaved |= not self._write(header, 0)
         self._saved = state
         if self.name == NAME:
             self._write_progress(header)
@@ -253,7 +253,7 @@ class StateFile:
                 temporary.unlink()
         self._file.close()
         self._file = descriptors.open_like(*self._paths)
-        self._size, self._behind, self._name_synced = len(journal), False, False
+        self._size, self._unsaved, self._name_synced = len(journal), False, False
         self._saved, self._rewrite_at = state, _REWRITE_BYTES + 2 * len(journal)
         self.sync()
 
@@ -276,7 +276,7 @@ class StateFile:
                 `state.unreported`. If so, that count and `unreported_events()` are reset to 0.
         """
         with contextlib.suppress(OSError):
-            if self._behind and not self._pending:
+            if self._unsaved and not self._pending:
                 self._rewrite()
             if self._saved is not None:
                 state = self._saved._replace(running=0)

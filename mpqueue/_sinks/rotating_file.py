@@ -242,7 +242,7 @@ class RotatingFile:
 
     def _require_checkpoint(self) -> None:
         if self.stale:
-            text = "another program has replaced or deleted the offset file"
+            text = "another program has replaced or deleted the .mark file"
             raise OSError(errno.ESTALE, text, f"{self.path}.mark")
 
     @property
@@ -738,7 +738,7 @@ class RotatingFile:
         saved = read_newest(self._sidecar.fileno())
         if saved is None and (data := os.pread(self._sidecar.fileno(), 2 * SLOT + 1, 0)):
             if not is_corrupt_checkpoint(data):
-                text = "mpqueue needs this name for its offset file; move the existing file away"
+                text = "mpqueue needs this name for its .mark file; move the existing file away"
                 raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
             self._warn(f"{self.path}.mark is corrupt; the last lines may be written twice")
         return saved

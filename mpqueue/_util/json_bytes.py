@@ -6,7 +6,7 @@ import base64
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, str]:
-    """Return the JSON field `name` if `data` is valid UTF-8, and otherwise `name` + "_base64"."""
+    """Return `{name: text}` if `data` is valid UTF-8, or else `{name + "_base64": base64}`."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:

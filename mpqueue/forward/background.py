@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 P = TypeVar("P", bound=Hashable)
 T = TypeVar("T")
 
-_PATIENCE_S = 2.0
+_ANSWER_WAIT_S = 2.0
 
 
 class Peers(Generic[P, T]):
@@ -36,35 +36,33 @@ class Peers(Generic[P, T]):
         Only probes that this call starts are used, because a server's role can change at any time.
         While no result satisfies `required`, all servers are waited for until their probes fail.
         """
-        patience = {peer: self._patience(peer) for peer in peers}
+        limits = {peer: self._wait_limit(peer) for peer in peers}
         # A server that does not answer has only one probe in flight, unless its answer is required.
         fresh = {
-            peer: self._start(peer)
-            for peer in patience
-            if patience[peer] or self._running[peer].done()
+            peer: self._start(peer) for peer in limits if limits[peer] or self._running[peer].done()
         }
         began = time.monotonic()
         for peer, probe in fresh.items():
-            if wait([probe], max(0, began + patience[peer] - time.monotonic())).not_done:
+            if wait([probe], max(0, began + limits[peer] - time.monotonic())).not_done:
                 self._overdue.add(peer)
         while True:
-            done = [peer for peer in patience if peer in fresh and fresh[peer].done()]
+            done = [peer for peer in limits if peer in fresh and fresh[peer].done()]
             results = {peer: fresh[peer].result()[0] for peer in done}
-            if len(done) == len(patience) or not required or any(map(required, results.values())):
+            if len(done) == len(limits) or not required or any(map(required, results.values())):
                 return results
-            fresh |= {peer: self._start(peer) for peer in patience if peer not in fresh}
+            fresh |= {peer: self._start(peer) for peer in limits if peer not in fresh}
             wait([fresh[peer] for peer in fresh if peer not in done], return_when=FIRST_COMPLETED)
 
-    def _patience(self, peer: P) -> float:
+    def _wait_limit(self, peer: P) -> float:
         """Return how long to wait for a server, given the outcome of its last probe."""
         last = self._running.get(peer)
         if last is None or not last.done():
-            return 0 if peer in self._overdue else _PATIENCE_S
+            return 0 if peer in self._overdue else _ANSWER_WAIT_S
         result, took = last.result()
-        if isinstance(result, Exception) and took >= min(_PATIENCE_S, self._timeout_s):
+        if isinstance(result, Exception) and took >= min(_ANSWER_WAIT_S, self._timeout_s):
             return 0
         self._overdue.discard(peer)
-        return max(_PATIENCE_S, 2 * took)  # A very distant server must also get time to answer.
+        return max(_ANSWER_WAIT_S, 2 * took)  # A very distant server must also get time to answer.
 
     def _start(self, peer: P) -> Future[tuple[T | Exception, float]]:
         """Probe a server in a new thread. Unlike an executor's, it does not delay the exit."""

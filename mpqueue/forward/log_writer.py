@@ -221,11 +221,11 @@ class LogWriter(Forwarder):
         if same_path and not uuid:  # I3
             ends = endings(self._file.address)
             if (first := next(ends, None)) is None:
-                self._warn(f"{self._file.name}: the log and its offset file have disappeared")
+                self._warn(f"{self._file.name}: the log and its .mark file have disappeared")
                 uuid = self._queue.uuid
             elif file.state.receipt >= 0:  # Otherwise _clear_ledger() counts the known loss.
                 self._warn(
-                    f"{self._file.name}: the offset file is missing or corrupt, so the log is "
+                    f"{self._file.name}: the .mark file is missing or corrupt, so the log is "
                     "compared with the records in the queue"
                 )
                 # The current file may have only a line that another program has written.

@@ -28,7 +28,7 @@ class Servers:
 
     def __init__(self, client: Any, timeout_s: float) -> None:
         self._client = client
-        self._patience_s = timeout_s / 2
+        self._reply_timeout_s = timeout_s / 2
         self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
         self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
         self._changed = asyncio.Event()
@@ -98,7 +98,7 @@ class Servers:
                 await self._changed.wait()
 
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(wait(), self._patience_s)
+            await asyncio.wait_for(wait(), self._reply_timeout_s)
 
     async def _note_reply(self, message: Any) -> None:
         if message.data:

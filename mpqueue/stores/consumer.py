@@ -277,15 +277,15 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         is still in flight, the attempt is stored again as unconfirmed. The caller holds the lock.
         """
         queue, seqs = self.queue, [item.seq for item in items]
-        joined = self._in_flight.get(self._alone)
-        if joined is not None and not joined.committing and self._alone not in seqs:
-            queue._unconfirmed.add(self._alone)
-            seqs.append(self._alone)
-        self._alone = 0
+        joined = self._in_flight.get(self._sole_seq)
+        if joined is not None and not joined.committing and self._sole_seq not in seqs:
+            queue._unconfirmed.add(self._sole_seq)
+            seqs.append(self._sole_seq)
+        self._sole_seq = 0
         for item in items:
             if attempts.exhausted(queue, item.attempts) and len(self._in_flight) == 1:
-                self._alone = item.seq
-            self._set_confirmed(item.seq, self._alone == item.seq)
+                self._sole_seq = item.seq
+            self._set_confirmed(item.seq, self._sole_seq == item.seq)
         self._unstored.difference_update(seqs)
         return attempts.writes(queue, seqs)
 

@@ -9,7 +9,7 @@ from typing import Any, Generic
 from typing_extensions import TypeVar
 
 from mpqueue import stores
-from mpqueue._core.dead_letters import DeadLetter, DeadLetters, letter_of
+from mpqueue._core.dead_letters import DeadLetter, DeadLetters, to_dead_letter
 from mpqueue._model import extension
 from mpqueue.stores import entry as entries
 from mpqueue.stores.entry import DEAD_LETTERS
@@ -36,7 +36,7 @@ class StoreDeadLetters(DeadLetters[T], Generic[T]):
         consumer: Any = SimpleNamespace(queue=self._dead_queue)
         for seq, value in entries.scan(self._dead_queue.store, DEAD_LETTERS):
             item = StoreItem(consumer, seq, entries.unpack(value), 0, None)
-            yield letter_of(item, extension.unpack(item._extension), self._queue._cipher)
+            yield to_dead_letter(item, extension.unpack(item._extension), self._queue._cipher)
 
     def _open_consumer(self, queue: Any) -> Any:
         return queue.consumer()

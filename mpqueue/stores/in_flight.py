@@ -50,7 +50,7 @@ class InFlight(Generic[T]):
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
         # attributed to that item.
-        self._alone = 0
+        self._sole_seq = 0
         self._leases: list[tuple[float, int]] = []  # A heap of (expiry time, seq).
         # A lease that ends at or before this time counts as expiring together with another lease.
         self._shared_expiry = 0.0

@@ -33,11 +33,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="URL",
         nargs="?",
         default=os.environ.get("MPQUEUE_FORWARD_URL"),
-        help="the sink, for example redis://HOST/0 (default: MPQUEUE_FORWARD_URL)",
+        help="the sink, for example redis://HOST/0 (default: $MPQUEUE_FORWARD_URL)",
     )
     parser.add_argument(
         "--name",
-        metavar="N",
+        metavar="NAME",
         help="the queue's name in the sink (default: the last name used, or the directory name)",
     )
     arguments.add_count(

@@ -158,9 +158,9 @@ class _Pipe:
         self._reading, self._writing = os.pipe()
         stack.callback(os.close, self._reading)
         stack.callback(os.close, self._writing)
-        self._readable, self._room = select.poll(), select.poll()
+        self._readable, self._writable = select.poll(), select.poll()
         self._readable.register(descriptor, select.POLLIN)
-        self._room.register(self._writing, select.POLLOUT)
+        self._writable.register(self._writing, select.POLLOUT)
         # A pipe with unread data is always readable, so only an edge can signal another write.
         self._writes = stack.enter_context(select.epoll())
         self._writes.register(descriptor, select.EPOLLIN | select.EPOLLET)
@@ -200,7 +200,7 @@ class _Pipe:
                 capacity = linux.pipe_size(self._descriptor)
                 linux.resize_pipe(self._writing, capacity)
                 copied = self._copy(CHUNK)
-                full = not self._room.poll(0)
+                full = not self._writable.poll(0)
                 data = self._read_copy(copied)
                 if copied != size or (ended and not full):
                     return data

@@ -31,7 +31,7 @@ from mpqueue.cli.support.exit_codes import UsageError
 from mpqueue.cli.support.watchdog import watchdog
 
 # After a signal, the relay stops waiting for a reader that makes no progress for this long.
-PATIENCE_S = 5.0
+STOP_TIMEOUT_S = 5.0
 _REPORT_AFTER_S = 10.0
 _PENDING_BYTES = 1 << 20
 _PENDING_OUTPUTS = 1000
@@ -92,7 +92,7 @@ class StdoutRelay(OutputRelay):
             return items
         now = time.monotonic()
         if signalled:
-            self._stop_by = min(self._stop_by, now + PATIENCE_S)
+            self._stop_by = min(self._stop_by, now + STOP_TIMEOUT_S)
         if gone or now >= self._stop_by:
             self._fail(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
         if self._error is not None and (gone or not self._sent or now >= self._stop_by):

@@ -85,14 +85,14 @@ void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
                   (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
 }
 
-/* Called when a second item is delivered after the item consumer->alone, which had been the only
+/* Called when a second item is delivered after the item consumer->sole_seq, which had been the only
  * one in flight. Clears that field. If the first item is still in flight, its attempt becomes
  * unconfirmed, because a crash could now be the fault of either item. */
-static void end_alone(struct mpq_consumer *consumer)
+static void end_sole_delivery(struct mpq_consumer *consumer)
 {
-    struct mpq_entry *entry = mpq_entry_of(consumer, consumer->alone);
-    const bool in_flight = entry->seq == consumer->alone && entry->state == MPQ_ENTRY_IN_FLIGHT;
-    consumer->alone = 0;
+    struct mpq_entry *entry = mpq_entry_of(consumer, consumer->sole_seq);
+    const bool in_flight = entry->seq == consumer->sole_seq && entry->state == MPQ_ENTRY_IN_FLIGHT;
+    consumer->sole_seq = 0;
     if (in_flight) {
         entry->confirmed = false;
         mpq_entry_store(consumer, entry);
@@ -102,15 +102,15 @@ static void end_alone(struct mpq_consumer *consumer)
 void mpq_attempts_increment(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (MPQ_UNLIKELY(consumer->alone != 0) && consumer->alone != entry->seq)
-        end_alone(consumer);
+    if (MPQ_UNLIKELY(consumer->sole_seq != 0) && consumer->sole_seq != entry->seq)
+        end_sole_delivery(consumer);
     if (entry->attempts < UINT16_MAX)
         entry->attempts++;
     entry->uncounted = false;
     entry->confirmed =
         mpq_attempts_exhausted(consumer, entry->attempts) && consumer->in_flight == 1;
     if (entry->confirmed)
-        consumer->alone = entry->seq;
+        consumer->sole_seq = entry->seq;
     mpq_entry_store(consumer, entry);
 }
 
@@ -118,8 +118,8 @@ void mpq_attempts_defer(struct mpq_consumer *consumer)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     /* The item that was alone in flight is no longer the only one that could cause a crash. */
-    if (consumer->alone != 0)
-        end_alone(consumer);
+    if (consumer->sole_seq != 0)
+        end_sole_delivery(consumer);
 }
 
 void mpq_attempts_refund(struct mpq_entry *entry)

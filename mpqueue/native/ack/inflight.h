@@ -98,7 +98,7 @@ struct mpq_consumer {
     /* The seq of the item that was delivered alone, or 0. That is either a suspect in isolation, or
      * an item that began its last allowed attempt with nothing else in flight. A nonzero value
      * disables the fast path of reserve. Delivering another item resets it. */
-    uint64_t alone;
+    uint64_t sole_seq;
     uint32_t next_token;
     bool supervised; /* The caller counts attempts itself. See mpq_supervise(). */
     bool failed; /* See mpq_consumer_set_failed(). */

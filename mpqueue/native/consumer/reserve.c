@@ -50,7 +50,7 @@ static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, stru
     else
         mpq_attempts_defer(consumer);
     if (MPQ_UNLIKELY(entry->seq == consumer->isolation.seq))
-        consumer->alone = entry->seq; /* This keeps the fast path from delivering other items. */
+        consumer->sole_seq = entry->seq; /* This keeps the fast path from delivering other items. */
     mpq_scan_publish(consumer);
     consumer->idle_waits = 0;
     consumer->compacted = 0;

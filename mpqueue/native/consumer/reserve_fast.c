@@ -38,13 +38,13 @@ struct wanted {
 /* Returns true if the fast path can be used, which requires all of these conditions:
  * - The ready heap is empty, no delayed item or dead letter is due, and no error is pending.
  * - Leases are off, and the handle was not shut down with `immediate`.
- * - consumer->alone is 0 and max_attempts is not 1. The fast path does not track whether an item on
- *   its last attempt is the only one in flight (see ack/attempts.c).
+ * - consumer->sole_seq is 0 and max_attempts is not 1. The fast path does not track whether an item
+ *   on its last attempt is the only one in flight (see ack/attempts.c).
  * - The last scan did not stop at an unpublished frame, and consumer->idle_waits is 0. */
 static MPQ_INLINE bool fast_path_allowed(const struct mpq_consumer *consumer)
 {
     const struct mpq_queue *queue = consumer->queue;
-    return (consumer->ready.count | consumer->idle_waits | consumer->alone) == 0 &&
+    return (consumer->ready.count | consumer->idle_waits | consumer->sole_seq) == 0 &&
            !consumer->has_pending_error && !consumer->blocked_on_claim &&
            !mpq_has_leases(consumer) && !mpq_dead_letter_due(consumer) &&
            mpq_attempts_limit(consumer) != 1 &&

@@ -150,10 +150,10 @@ static void sync_acks(struct run *run)
 void consumer_perform(struct run *run, void (*operation)(struct run *run))
 {
     struct shadow *world = run->world;
-    const bool doomed = run->has_kills && run->consumer != NULL && one_in(run, 16);
+    const bool will_be_killed = run->has_kills && run->consumer != NULL && one_in(run, 16);
     world->mortal = true;
     run->acked_marked = false;
-    if (doomed)
+    if (will_be_killed)
         world->kill_at = world->calls + 1 + shadow_random(world) % 6;
     if (setjmp(world->kill) == 0)
         operation(run);

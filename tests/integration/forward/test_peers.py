@@ -25,11 +25,11 @@ def test_a_distant_server_is_waited_for_in_every_check() -> None:
 def test_a_late_answer_is_discarded_and_the_server_is_waited_for_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(background, "_PATIENCE_S", 0.01, raising=False)
+    monkeypatch.setattr(background, "_ANSWER_WAIT_S", 0.01, raising=False)
     answers = SimpleQueue[str]()
     peers = Peers(lambda peer: answers.get())
     assert peers.ask(["a"]) == {}
-    monkeypatch.setattr(background, "_PATIENCE_S", 3600)
+    monkeypatch.setattr(background, "_ANSWER_WAIT_S", 3600)
     assert peers.ask(["a"]) == {}
     answers.put("stale")
     peers._running["a"].result()
@@ -45,7 +45,7 @@ def test_a_required_answer_comes_from_a_new_probe(monkeypatch: pytest.MonkeyPatc
         released.wait()
         return "stale"
 
-    monkeypatch.setattr(background, "_PATIENCE_S", 0.01, raising=False)
+    monkeypatch.setattr(background, "_ANSWER_WAIT_S", 0.01, raising=False)
     started, released, recovered = threading.Event(), threading.Event(), False
     peers = Peers(probe)
     assert peers.ask(["a"]) == {}

@@ -40,12 +40,12 @@ def dead(q: Any) -> list[bytes]:
 
 
 def test_a_task_group_cancels_the_other_items(q: Any) -> None:
-    async def job(item: Any, doomed: bool) -> None:
+    async def job(item: Any, will_be_canceled: bool) -> None:
         with item:
             await asyncio.sleep(0)
             if item.body == b"bad":
                 raise ValueError
-            if doomed:
+            if will_be_canceled:
                 await asyncio.Event().wait()
 
     async def run(batch: list[Any]) -> None:

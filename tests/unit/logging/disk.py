@@ -5,7 +5,7 @@ modify or flush them. To simulate a kill, it raises `SimulatedCrash` before, dur
 chosen call. `cut_power()` then discards a random subset of the unflushed data and directory
 changes.
 
-The sink offset file records an inode number, so inodes must survive `cut_power()`. The disk
+The checkpoint file records an inode number, so inodes must survive `cut_power()`. The disk
 therefore keeps a hard link to every file in a sibling directory.
 """
 

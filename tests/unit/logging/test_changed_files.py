@@ -48,7 +48,7 @@ def _text(out: Path) -> str:
 def test_a_restored_or_wiped_directory_is_rewritten(
     spool: Path, out: Path, monkeypatch: pytest.MonkeyPatch, command: str, when: str, how: str
 ) -> None:
-    def damage() -> None:
+    def alter_files() -> None:
         if how != "overwritten":
             shutil.rmtree(out.parent)
             out.parent.mkdir()
@@ -58,7 +58,7 @@ def test_a_restored_or_wiped_directory_is_rewritten(
     def between() -> None:
         step = next(steps)
         if step == 0 and when != "stopped":
-            damage()
+            alter_files()
         if step == (2 if when == "idle" else 0):  # Step 1 comes just before the reconnection.
             assert when != "idle" or out.exists()
             q.put_many([] if when == "sealed" else [b"4"])
@@ -73,7 +73,7 @@ def test_a_restored_or_wiped_directory_is_rewritten(
     out.rename(f"{out}.2")
     _write(spool, out, "", command)
     if when == "stopped":
-        damage()
+        alter_files()
     with mpqueue.Queue(spool) as q:
         if command == "logd":
             file = LogFile(str(out), q.uuid, synced=False)
