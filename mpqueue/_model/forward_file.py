@@ -137,7 +137,7 @@ def read(directory: str | os.PathLike[str], queue: str, name: str = NAME) -> Sta
     """
     try:
         with open(os.path.join(directory, name), "rb") as file:
-            state = sector_record.unpack(file.read(sector_record.SIZE), _decode)
+            state = unpack_header(file.read(sector_record.SIZE))
     except OSError:
         return None
     return state if state is not None and state.queue == queue else None

@@ -81,7 +81,6 @@ META_SNAPSHOT_BYTES: Final = 2600
 POSITION_BITS: Final = 27
 GENERATION_BLOCK: Final = 1024
 
-DURABILITY_NAMES: Final = ("none", "interval", "group", "sync")
 STAGE_NAMES: Final = ("", "segment", "cursor", "meta", "directory", "keys")
 MAX_PREVIOUS_UUIDS: Final = 32
 

@@ -66,9 +66,8 @@ _KINDS = {
 
 def read_file(path: Path, limit: int = -1) -> bytes:
     """Return the contents of a regular file, up to `limit` bytes if that is not negative."""
-    with open(path, "rb", buffering=0, opener=lambda name, flags: open_file(path)) as file:
-        data = file.read() if limit < 0 else file.read(limit)
-    return data or b""
+    with open(open_file(path), "rb", buffering=0) as file:
+        return file.read(limit)
 
 
 def has_queue(directory: str | os.PathLike[str]) -> bool:

@@ -7,13 +7,12 @@ up to `delayed_end`, the position after which no frame has a due time.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
 from typing import NamedTuple
 
 from mpqueue._model import extension, layout, mark
 from mpqueue.reader.control import Control, is_kept
 from mpqueue.reader.frame import Source
-from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
+from mpqueue.reader.segment import SegmentFile, list_segments, open_segments
 
 
 class Delays(NamedTuple):
@@ -60,17 +59,12 @@ def _ranges(
     """Yield each segment between two positions, with the start and end offset to read in it."""
     first, offset = layout.position_parts(start)
     last, limit = layout.position_parts(end)
-    for generation in list_segments(source.directory):
-        if not first <= generation <= last or is_kept(control, generation):
-            continue
-        if segment := open_segment(source.directory, generation, source.meta):
-            with closing(segment):
-                begin = max(offset if generation == first else 0, layout.SEGMENT_FIRST)
-                yield (
-                    segment,
-                    begin,
-                    min(limit, segment.size) if generation == last else segment.size,
-                )
+    in_range = (number for number in list_segments(source.directory) if first <= number <= last)
+    in_use = (number for number in in_range if not is_kept(control, number))
+    for segment in open_segments(source.directory, in_use, source.meta):
+        begin = max(offset if segment.generation == first else 0, layout.SEGMENT_FIRST)
+        stop = min(limit, segment.size) if segment.generation == last else segment.size
+        yield segment, begin, stop
 
 
 def _first_ready(source: Source, control: Control, start: int, end: int) -> int:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import xxhash
 
 from mpqueue._model import layout
+from mpqueue._model.options import DURABILITIES, from_native
 from mpqueue._util.queue_files import has_queue, read_file
 from mpqueue.exceptions import FormatError, NotAQueue
 
@@ -179,6 +180,8 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
             "Run `mpqueue repair` to restore the file"
         )
     best = max(good, key=lambda values: int(values["number"]))
+    if layout.OPTIONS.unpack(best["options"])["durability"] >= len(DURABILITIES):
+        raise FormatError(f"{path}: the durability policy is unknown; use a newer mpqueue")
     return _meta(best), findings
 
 
@@ -206,30 +209,9 @@ def _meta(values: dict[str, Any]) -> Meta:
 
 def _options(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options by public name, with durations in seconds and None for unset values."""
-    names = layout.DURABILITY_NAMES
-    durability = int(values["durability"])
-    return {
-        "segment_size": values["segment_size"],
-        "max_segments": values["max_segments"],
-        "keep_segments": values["keep_segments"],
-        "capacity": values["capacity"] or None,
-        "max_bytes": values["max_bytes"] or None,
-        "max_item": values["max_item"],
-        "durability": names[durability] if durability < len(names) else str(durability),
-        "interval_items": values["interval_items"],
-        "interval": values["interval_ns"] / 1e9,
-        "ack_linger": values["ack_linger_ns"] / 1e9,
-        "max_members": values["max_members"],
-        "key_window": values["key_window"] or None,
-        "retain": values["retain_ns"] / 1e9,
-        "lease_timeout": values["lease_timeout_ns"] / 1e9 or None,
-        "max_attempts": values["max_attempts"] or None,
-        "backoff": tuple(delay / 1e9 for delay in values["backoff_ns"][: values["backoff_count"]]),
-        "backoff_jitter": values["backoff_jitter"] / 1e6,
-        "dead_retain": values["dead_retain_ns"] / 1e9 or None,
-        "codec": values["codec"].rstrip(b"\0").decode("utf-8", "replace") or "bytes",
-        "mode": values["file_mode"],
-    }
+    backoff = values["backoff_ns"][: values["backoff_count"]]
+    codec = values["codec"].rstrip(b"\0").decode("utf-8", "replace")
+    return dict(vars(from_native({**values, "backoff_ns": backoff, "codec": codec})))
 
 
 # ---- keys ---------------------------------------------------------------------------------------

@@ -46,7 +46,13 @@ from mpqueue._model import layout
 from mpqueue._util import progress
 from mpqueue.reader.control import is_kept
 from mpqueue.reader.frame import LOST, LOST_HELD, SKIPPED, TORN, Frame, Source
-from mpqueue.reader.segment import SegmentFile, list_segments, open_segment
+from mpqueue.reader.segment import (
+    SegmentFile,
+    list_segments,
+    open_segment,
+    open_segments,
+    read_roll,
+)
 from mpqueue.reader.segment_gaps import ScannedSegment, missing_before
 from mpqueue.reader.segment_scan import SegmentScan
 
@@ -71,8 +77,8 @@ class Scan:
         # The next sequence number, the position and the epoch after the last frame scanned.
         self._expected, self._end, self._epoch = 0, 0, source.meta.epoch
         tail = source.control.tail["position"] if source.control is not None else 0
-        self._tail = layout.position_parts(tail) if source.control is not None else None
-        self.tail_generation = self._tail[0] if self._tail is not None else None
+        tail_generation, self._tail_offset = layout.position_parts(tail)
+        self.tail_generation = tail_generation if source.control is not None else None
         self._nothing_left, self._window_position = False, source.acks.window_position
         self.window_generation = layout.position_parts(source.acks.window_position)[0]
         first_generation = 0 if resolved else self.window_generation
@@ -91,7 +97,7 @@ class Scan:
             generation
             for generation in names
             if generation >= first_generation
-            and (self._tail is None or generation <= self._tail[0])
+            and (source.control is None or generation <= tail_generation)
         ]
 
     def skip_to(self, generation: int) -> None:
@@ -153,13 +159,11 @@ class Scan:
         These segments precede the one in which the ack window starts.
         """
         source = self._source
-        for generation in self._detached:
-            if segment := open_segment(source.directory, generation, source.meta):
-                with closing(segment):
-                    scan = self._scan(segment, -1, 0, segment.size)
-                    scan.epoch = segment.roll.epoch if segment.roll else source.meta.epoch
-                    yield from scan
-                    self.segments.append(segment)
+        for segment in open_segments(source.directory, self._detached, source.meta):
+            scan = self._scan(segment, -1, 0, segment.size)
+            scan.epoch = segment.roll.epoch if segment.roll else source.meta.epoch
+            yield from scan
+            self.segments.append(segment)
 
     def _frames(self) -> Iterator[Frame]:
         """Yield the frames, and placeholders for missing items, using a valid control file.
@@ -169,48 +173,41 @@ class Scan:
         expected = -1
         last_seq = -1
         end = 0
-        epoch = self._source.meta.epoch
-        window_generation, window_offset = layout.position_parts(self._source.acks.window_position)
-        for generation in self.generations:
-            segment = open_segment(self._source.directory, generation, self._source.meta)
-            if segment is None:
-                continue
-            with closing(segment):
-                roll = segment.roll
-                limit = segment.size
-                if self._tail is not None and generation == self._tail[0]:
-                    limit = self._tail[1]
-                inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
-                window_at = window_offset if inside else 0
-                scan = self._scan(segment, last_seq, window_at, limit)
-                scan.epoch = roll.epoch if roll is not None else epoch
-                frames = iter(scan)
-                first = next(frames, None)
-                own = generation == window_generation and roll is not None
-                if expected < 0 and generation >= window_generation and not own:
-                    expected, end = self._window_start()
-                # Trust the segment's roll record only if a frame or the queue's tail position shows
-                # that producers used the segment.
-                if roll is not None and (first is not None or self._tail is not None):
-                    epoch = roll.epoch
-                    if 0 <= expected < roll.previous_seq and end < roll.previous_end:
-                        yield from self._lost(
-                            expected, roll.previous_seq, end, roll.previous_end, epoch
-                        )
-                    # A new epoch skips sequence numbers, which must not count as lost.
-                    expected = max(expected, roll.base_seq)
-                    end = layout.position(generation, layout.SEGMENT_FIRST)
-                if first is not None:
-                    headless = roll is None and not inside
-                    if 0 <= expected < first.seq and (scan.first_gap or headless):
-                        start = first.offset - scan.first_gap
-                        yield scan.lost(expected, first.seq, start, first.offset)
-                    yield first
-                    yield from frames
-                    expected = scan.expected
-                    end = layout.position(generation, scan.end)
-                last_seq = max(last_seq, scan.last_seq)
-                self.segments.append(segment)
+        source, epoch = self._source, self._source.meta.epoch
+        window_generation, window_offset = layout.position_parts(source.acks.window_position)
+        for segment in open_segments(source.directory, self.generations, source.meta):
+            generation, roll = segment.generation, segment.roll
+            limit = self._tail_offset if generation == self.tail_generation else segment.size
+            inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
+            window_at = window_offset if inside else 0
+            scan = self._scan(segment, last_seq, window_at, limit)
+            scan.epoch = roll.epoch if roll is not None else epoch
+            frames = iter(scan)
+            first = next(frames, None)
+            own = generation == window_generation and roll is not None
+            if expected < 0 and generation >= window_generation and not own:
+                expected, end = self._window_start()
+            # The segment is not beyond the tail, so producers used it and its roll record is valid.
+            if roll is not None:
+                epoch = roll.epoch
+                if 0 <= expected < roll.previous_seq and end < roll.previous_end:
+                    yield from self._lost(
+                        expected, roll.previous_seq, end, roll.previous_end, epoch
+                    )
+                # A new epoch skips sequence numbers, which must not count as lost.
+                expected = max(expected, roll.base_seq)
+                end = layout.position(generation, layout.SEGMENT_FIRST)
+            if first is not None:
+                headless = roll is None and not inside
+                if 0 <= expected < first.seq and (scan.first_gap or headless):
+                    start = first.offset - scan.first_gap
+                    yield scan.lost(expected, first.seq, start, first.offset)
+                yield first
+                yield from frames
+                expected = scan.expected
+                end = layout.position(generation, scan.end)
+            last_seq = max(last_seq, scan.last_seq)
+            self.segments.append(segment)
         if expected < 0:
             expected, end = self._window_start()
         self._expected, self._end, self._epoch = max(expected, 0), end, epoch
@@ -224,59 +221,55 @@ class Scan:
         opened: list[ScannedSegment] = []
         any_file = False
         found_frame = False
-        for generation in self.generations:
-            segment = open_segment(source.directory, generation, source.meta)
-            if segment is None:
+        for segment in open_segments(source.directory, self.generations, source.meta):
+            generation, roll = segment.generation, segment.roll
+            self.segments.append(segment)
+            if segment.size < layout.SEGMENT_FIRST:
                 continue
-            with closing(segment):
-                roll = segment.roll
-                self.segments.append(segment)
-                if segment.size < layout.SEGMENT_FIRST:
-                    continue
-                inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
-                resolved = inside or generation < window_generation
-                window_at = window_offset if inside else 0
-                last_seq = -1 if resolved else expected - 1
-                scan = self._scan(segment, last_seq, window_at, segment.size)
-                scan.epoch = roll.epoch if roll is not None else epoch
-                frames = iter(scan)
-                if generation < window_generation:
-                    yield from frames
-                    continue
-                any_file |= segment.intact
-                first: list[Frame] = []
-                while scan.first_valid_seq < 0 and (frame := next(frames, None)) is not None:
-                    first.append(frame)
-                if scan.first_valid_seq >= 0:
-                    into = ScannedSegment(generation, roll, 0, segment.size, segment.intact, False)
-                    closed, expected = missing_before(
-                        source, opened, into, scan.first_valid_seq, expected, end, found_frame
-                    )
-                    yield from (frame._replace(epoch=epoch) for frame in closed)
-                    opened = []
-                    if roll is not None:
-                        epoch = roll.epoch
-                        # A new epoch skips sequence numbers, which must not count as lost.
-                        expected = max(expected, min(roll.base_seq, scan.first_valid_seq))
-                entered = scan.first_valid_seq >= 0 or inside
-                if entered:
-                    kept = first if inside else [f for f in first if f.seq >= expected]
-                    ahead = scan.first_gap or len(kept) < len(first)
-                    if kept and not inside and ahead and expected < kept[0].seq:
-                        start = layout.SEGMENT_FIRST
-                        yield scan.lost(expected, kept[0].seq, start, kept[0].offset)
-                    yield from kept
-                    yield from frames
-                    expected = max(expected, scan.expected)
-                start = window_at or layout.SEGMENT_FIRST
-                if entered and scan.tail > start:
-                    found_frame = True
-                    end = layout.position(generation, scan.tail)
-                tail = scan.tail if entered else start
-                padded = scan.padded and scan.tail == tail
-                opened.append(
-                    ScannedSegment(generation, roll, tail, segment.size, segment.intact, padded)
+            inside = generation == window_generation and window_offset > layout.SEGMENT_FIRST
+            resolved = inside or generation < window_generation
+            window_at = window_offset if inside else 0
+            last_seq = -1 if resolved else expected - 1
+            scan = self._scan(segment, last_seq, window_at, segment.size)
+            scan.epoch = roll.epoch if roll is not None else epoch
+            frames = iter(scan)
+            if generation < window_generation:
+                yield from frames
+                continue
+            any_file |= segment.intact
+            first: list[Frame] = []
+            while scan.first_valid_seq < 0 and (frame := next(frames, None)) is not None:
+                first.append(frame)
+            if scan.first_valid_seq >= 0:
+                into = ScannedSegment(generation, roll, 0, segment.size, segment.intact, False)
+                closed, expected = missing_before(
+                    source, opened, into, scan.first_valid_seq, expected, end, found_frame
                 )
+                yield from (frame._replace(epoch=epoch) for frame in closed)
+                opened = []
+                if roll is not None:
+                    epoch = roll.epoch
+                    # A new epoch skips sequence numbers, which must not count as lost.
+                    expected = max(expected, min(roll.base_seq, scan.first_valid_seq))
+            entered = scan.first_valid_seq >= 0 or inside
+            if entered:
+                kept = first if inside else [f for f in first if f.seq >= expected]
+                ahead = scan.first_gap or len(kept) < len(first)
+                if kept and not inside and ahead and expected < kept[0].seq:
+                    start = layout.SEGMENT_FIRST
+                    yield scan.lost(expected, kept[0].seq, start, kept[0].offset)
+                yield from kept
+                yield from frames
+                expected = max(expected, scan.expected)
+            start = window_at or layout.SEGMENT_FIRST
+            if entered and scan.tail > start:
+                found_frame = True
+                end = layout.position(generation, scan.tail)
+            tail = scan.tail if entered else start
+            padded = scan.padded and scan.tail == tail
+            opened.append(
+                ScannedSegment(generation, roll, tail, segment.size, segment.intact, padded)
+            )
         self._expected, self._end, self._epoch = expected, end, epoch
         self._nothing_left = not found_frame and not any_file
 
@@ -295,12 +288,9 @@ class Scan:
         source = self._source
         if source.acks.window_position or source.cursor is not None or not self.generations:
             return self._window_start()
-        generation, seq = self.generations[0], 1
-        segment = open_segment(source.directory, generation, source.meta)
-        if segment is not None:
-            seq = segment.roll.base_seq if segment.roll is not None else seq
-            segment.close()
-        return seq, layout.position(generation, 0)
+        oldest = self.generations[0]
+        roll = read_roll(source.directory, oldest, source.meta)
+        return roll.base_seq if roll else 1, layout.position(oldest, 0)
 
     def _lost(self, first: int, until: int, start: int, stop: int, epoch: int) -> Iterator[Frame]:
         """Yield LOST frames for `range(first, until)`, stored between `start` and `stop`.
@@ -377,10 +367,9 @@ def _own_segments(source: Source) -> dict[int, str]:
     if source.control is not None or end < 0:
         return names
     for generation in [number for number in names if layout.position(number, 0) >= end]:
-        if (segment := open_segment(source.directory, generation, meta)) is not None:
-            with closing(segment):
-                if segment.roll is not None and (backup or segment.roll.epoch != meta.epoch):
-                    del names[generation]
+        roll = read_roll(source.directory, generation, meta)
+        if roll is not None and (backup or roll.epoch != meta.epoch):
+            del names[generation]
     return names
 
 
@@ -412,14 +401,11 @@ def _with_watermarks(source: Source, generations: Iterable[int]) -> Source:
     queue is known to have accepted.
     """
     best, accepted = 0, source.loss_bounds.accepted
-    for generation in generations:
-        segment = open_segment(source.directory, generation, source.meta)
-        if segment is not None:
-            best = max(best, segment.roll.durable_position if segment.roll is not None else 0)
-            best = max(best, segment.watermark.position)
-            if source.cursor is not None and segment.watermark.epoch == source.cursor.epoch:
-                accepted = max(accepted, segment.watermark.items)
-            segment.close()
+    for segment in open_segments(source.directory, generations, source.meta):
+        best = max(best, segment.roll.durable_position if segment.roll is not None else 0)
+        best = max(best, segment.watermark.position)
+        if source.cursor is not None and segment.watermark.epoch == source.cursor.epoch:
+            accepted = max(accepted, segment.watermark.items)
     return source._replace(
         recorded=best, loss_bounds=source.loss_bounds._replace(accepted=accepted)
     )

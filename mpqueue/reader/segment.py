@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -210,11 +211,25 @@ def open_segment(directory: Path, generation: int, meta: Meta) -> SegmentFile | 
         return None
 
 
+def open_segments(directory: Path, generations: Iterable[int], meta: Meta) -> Iterator[SegmentFile]:
+    """Yield the segments that are not missing. Each stays open until the next is requested."""
+    for generation in generations:
+        if segment := open_segment(directory, generation, meta):
+            with closing(segment):
+                yield segment
+
+
+def read_roll(directory: Path, generation: int, meta: Meta) -> Roll | None:
+    """Return the roll record of a segment, or None if the segment or the record is missing."""
+    if (segment := open_segment(directory, generation, meta)) is None:
+        return None
+    segment.close()
+    return segment.roll
+
+
 def read_rolls(directory: Path) -> Iterator[Roll]:
     """Yield the `Roll` header record of each segment that has a valid one, oldest first."""
     meta, _ = read_meta(directory)
     for generation in list_segments(directory):
-        if segment := open_segment(directory, generation, meta):
-            segment.close()
-            if segment.roll is not None:
-                yield segment.roll
+        if roll := read_roll(directory, generation, meta):
+            yield roll

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from mpqueue._model import layout, mark
 from mpqueue.reader.files import xxh64
@@ -24,12 +25,25 @@ from mpqueue.reader.frame import (
     Frame,
     Source,
 )
-from mpqueue.reader.segment import SegmentFile, open_segment
+from mpqueue.reader.segment import SegmentFile, read_roll
 
 _HEADER = struct.Struct("<QQIHHQQQ")
 # The fields of a frame header that are needed to find the next frame.
 _LINK = struct.Struct("<B7xQIHH")
 _SCAN_BYTES = 4 << 20
+
+
+class _Header(NamedTuple):
+    """The fields of a frame header, in the order of `_HEADER`."""
+
+    state: int
+    seq: int
+    length: int
+    ext_length: int
+    flags: int
+    enqueued_at: int
+    header_hash: int
+    body_hash: int
 
 
 class SegmentScan:
@@ -143,7 +157,7 @@ class SegmentScan:
             seed = (base_seed + offset * per_offset) & mask
             good = hashed(data[at + 8 : at + 32], seed) == header_hash
             if not good:
-                corrected = self._correct_bit_flip(data[at + 8 : at + 32], values, seed)
+                corrected = self._correct_bit_flip(data[at + 8 : at + 32], _Header(*values), seed)
                 if corrected is not None:
                     state, seq, length, ext, flags, enqueued_at, header_hash, body_hash = corrected
                     values, good = corrected, True
@@ -171,7 +185,7 @@ class SegmentScan:
                 intact = hashed(body, (seed + seq * layout.SEED_SEQ) & mask) == body_hash
                 kind = ITEM if intact else CORRUPT
             else:
-                kind = self._kind(offset, values)
+                kind = self._kind(offset, _Header(*values))
                 stop = 0
             if kind != ITEM and self._recovering and code != layout.GAP:
                 inner = self._find_inner_frame(offset, extent)
@@ -242,11 +256,9 @@ class SegmentScan:
             end, until = source.durable_position(), 0
         # The roll record of the next segment is reliable only if that segment was used.
         if end > layout.position(generation + 1, layout.SEGMENT_FIRST):
-            following = open_segment(source.directory, generation + 1, source.meta)
-            if following is not None:
-                following.close()
-                if following.roll is not None:
-                    end, until = following.roll.previous_end, following.roll.previous_seq
+            roll = read_roll(source.directory, generation + 1, source.meta)
+            if roll is not None:
+                end, until = roll.previous_end, roll.previous_seq
         end_generation, offset = layout.position_parts(end)
         return (offset, until) if end_generation == generation else (0, 0)
 
@@ -321,29 +333,27 @@ class SegmentScan:
         return Frame(kind, first, until - first, generation, start, end - start, epoch=self.epoch)
 
     @staticmethod
-    def _correct_bit_flip(
-        covered: bytes, values: tuple[int, ...], seed: int
-    ) -> tuple[int, ...] | None:
+    def _correct_bit_flip(covered: bytes, header: _Header, seed: int) -> _Header | None:
         """Return a header's fields with one flipped bit corrected, or None if that fails."""
         if not any(covered):
             return None
-        if (xxh64(covered, seed) ^ values[6]).bit_count() == 1:
-            return values
+        if (xxh64(covered, seed) ^ header.header_hash).bit_count() == 1:
+            return header
         number = int.from_bytes(covered, "little")
         for bit in range(8 * len(covered)):
             candidate = (number ^ (1 << bit)).to_bytes(len(covered), "little")
-            if xxh64(candidate, seed) == values[6]:
-                return (values[0], *struct.unpack("<QIHHQ", candidate), values[6], values[7])
+            if xxh64(candidate, seed) == header.header_hash:
+                fields = struct.unpack("<QIHHQ", candidate)
+                return _Header._make((header.state, *fields, header.header_hash, header.body_hash))
         return None
 
-    def _kind(self, offset: int, values: tuple[int, ...]) -> str:
+    def _kind(self, offset: int, header: _Header) -> str:
         """Classify a frame with a valid header by checking its state, producer and body."""
-        body_hash = values[7]
-        code = layout.CODE_OF_BYTE[values[0] & 0xFF]
+        code = layout.CODE_OF_BYTE[header.state & 0xFF]
         if code == layout.GAP:
             return GAP
         if code == layout.CLAIMED and self._source.control is not None:
-            if self._source.liveness.alive(values[0] >> 8):
+            if self._source.liveness.alive(header.state >> 8):
                 return CLAIMED
             # The producer may have published the frame and exited since the buffer was read.
             self._segment.discard_buffer()
@@ -351,14 +361,15 @@ class SegmentScan:
             if layout.CODE_OF_BYTE[fresh[0]] in (layout.CLAIMED, layout.GAP):
                 return GAP
             body_hash = int.from_bytes(self._segment.read(offset + 40, 8), "little")
-        if self._body_is_valid(offset, values, body_hash):
+            header = header._replace(body_hash=body_hash)
+        if self._body_is_valid(offset, header):
             return ITEM
         return GAP if code == layout.CLAIMED else CORRUPT
 
-    def _body_is_valid(self, offset: int, values: tuple[int, ...], body_hash: int) -> bool:
-        body = self._segment.read(offset + layout.FRAME_HEADER, values[3] + values[2])
-        seed = self._seed + offset * layout.SEED_OFFSET + values[1] * layout.SEED_SEQ
-        return xxh64(body, seed & layout.MASK64) == body_hash
+    def _body_is_valid(self, offset: int, header: _Header) -> bool:
+        body = self._segment.read(offset + layout.FRAME_HEADER, header.ext_length + header.length)
+        seed = self._seed + offset * layout.SEED_OFFSET + header.seq * layout.SEED_SEQ
+        return xxh64(body, seed & layout.MASK64) == header.body_hash
 
     def _finish_batch(self, batch: list[Frame]) -> list[Frame]:
         """Return the frames of one atomic put. If the put is incomplete, none has the kind ITEM.
@@ -472,19 +483,19 @@ class SegmentScan:
 
         Return (0, 0) if there is no valid one, or if its sequence number is below `min_seq`.
         """
-        values = self._header_at(offset)
-        if values is None or not values[4] & layout.FLAG_PAD or values[1] < min_seq:
+        header = self._header_at(offset)
+        if header is None or not header.flags & layout.FLAG_PAD or header.seq < min_seq:
             return 0, 0
-        return layout.frame_extent(values[3], values[2]), values[1]
+        return layout.frame_extent(header.ext_length, header.length), header.seq
 
-    def _header_at(self, offset: int) -> tuple[int, ...] | None:
+    def _header_at(self, offset: int) -> _Header | None:
         """Return the fields of the frame header at `offset`, or None if it is not valid."""
         data = self._segment.read(offset, layout.FRAME_HEADER)
         if len(data) < layout.FRAME_HEADER:
             return None
-        values = _HEADER.unpack(data)
+        header = _Header(*_HEADER.unpack(data))
         seed = (self._seed + offset * layout.SEED_OFFSET) & layout.MASK64
-        return values if xxh64(data[8:32], seed) == values[6] else None
+        return header if xxh64(data[8:32], seed) == header.header_hash else None
 
     def _candidates(self, data: bytes, length: int) -> Iterator[int]:
         """Yield the offsets in `data` that hold a plausible sequence number and frame size."""
@@ -507,12 +518,12 @@ class SegmentScan:
             yield int(index) * 32
 
     def _ends_search(self, offset: int) -> bool:
-        values = self._header_at(offset)
-        if values is None or values[4] & layout.FLAG_PAD or values[1] <= self.last_seq:
+        header = self._header_at(offset)
+        if header is None or header.flags & layout.FLAG_PAD or header.seq <= self.last_seq:
             return False
-        code = layout.CODE_OF_BYTE[values[0] & 0xFF]
+        code = layout.CODE_OF_BYTE[header.state & 0xFF]
         if code == layout.GAP:
             return True
         if code == layout.CLAIMED and self._source.control is not None:
-            return self._source.liveness.alive(values[0] >> 8)
-        return self._body_is_valid(offset, values, values[7])
+            return self._source.liveness.alive(header.state >> 8)
+        return self._body_is_valid(offset, header)

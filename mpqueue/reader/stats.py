@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpqueue._model import layout, sizing, stats
+from mpqueue._model.options import DURABILITIES
 from mpqueue._util.queue_files import QUEUE_FILE_NAME
 from mpqueue.reader.control import Control, is_kept, member_entries, ring_entry
 from mpqueue.reader.delays import read_delays
@@ -103,7 +104,7 @@ def read_stats(view: Inspection) -> stats.Stats | None:
         **totals,
         **{name: values[name] for name in _COPIED},
         # The meta file has a checksum, unlike the copy of the options in the control file.
-        "durability": layout.DURABILITY_NAMES.index(view.options["durability"]),
+        "durability": DURABILITIES.index(view.options["durability"]),
         "enqueued_items": tail["items"],
         "enqueued_bytes": tail["bytes"],
         "depth": depth,
@@ -258,7 +259,7 @@ def read_segments(view: Inspection) -> list[SegmentState]:
 
     live, kept = _files(control)
     return [
-        *(SegmentState(number, size, "held") for number, size in _detached(view.path, control)),
+        *(SegmentState(number, size, "held") for number, size in read_detached(view)),
         *(SegmentState(number, size & ~_CORRUPT, state(number, size)) for number, size in live),
         *(SegmentState(number, size & ~_CORRUPT, "kept") for number, size in kept),
     ]
@@ -333,7 +334,7 @@ Files = list[tuple[int, int]]
 def _files(control: Control) -> tuple[Files, Files]:
     """Return the segments in use, and the finished ones that are kept for reuse.
 
-    The first list includes the preallocated next segment, but not those that `_detached` yields.
+    The first list includes the preallocated next segment, but not those of `read_detached`.
     """
     oldest = int(control.values["oldest_generation"])
     live = range(oldest, layout.position_parts(control.tail["position"])[0] + 2)[: layout.RING]
@@ -351,11 +352,12 @@ def _ring(control: Control, generations: range, code: int) -> Iterator[tuple[int
             yield generation, entry["bytes"]
 
 
-def _detached(path: Path, control: Control) -> Iterator[tuple[int, int]]:
+def read_detached(view: Inspection) -> Iterator[tuple[int, int]]:
     """Yield the generation and size of each old segment that remains for its unresolved items."""
-    if not control.values["held_segments"]:
+    control = view.source.control
+    if control is None or not control.values["held_segments"]:
         return
-    for generation, name in list_segments(path).items():
+    for generation, name in list_segments(view.path).items():
         if generation < control.values["oldest_generation"] and not is_kept(control, generation):
             with contextlib.suppress(FileNotFoundError):
-                yield generation, allocated_bytes((path / name).stat())
+                yield generation, allocated_bytes((view.path / name).stat())

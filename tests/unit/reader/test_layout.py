@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from mpqueue._model import layout, mark
+from mpqueue._model.options import DURABILITIES
 
 NATIVE = Path(__file__).resolve().parents[3] / "mpqueue" / "native"
 CONSTANTS = {
@@ -74,10 +75,10 @@ CONSTANTS = {
     "MPQ_RING_KEPT": layout.RING_KEPT,
     "MPQ_ROLE_PRODUCER": layout.ROLE_PRODUCER,
     "MPQ_ROLE_CONSUMER": layout.ROLE_CONSUMER,
-    "MPQ_DURABILITY_NONE": layout.DURABILITY_NAMES.index("none"),
-    "MPQ_DURABILITY_INTERVAL": layout.DURABILITY_NAMES.index("interval"),
-    "MPQ_DURABILITY_GROUP": layout.DURABILITY_NAMES.index("group"),
-    "MPQ_DURABILITY_SYNC": layout.DURABILITY_NAMES.index("sync"),
+    "MPQ_DURABILITY_NONE": DURABILITIES.index("none"),
+    "MPQ_DURABILITY_INTERVAL": DURABILITIES.index("interval"),
+    "MPQ_DURABILITY_GROUP": DURABILITIES.index("group"),
+    "MPQ_DURABILITY_SYNC": DURABILITIES.index("sync"),
     "MPQ_STAGE_SEGMENT": layout.STAGE_NAMES.index("segment"),
     "MPQ_STAGE_CURSOR": layout.STAGE_NAMES.index("cursor"),
     "MPQ_STAGE_META": layout.STAGE_NAMES.index("meta"),

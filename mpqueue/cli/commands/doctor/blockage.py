@@ -24,9 +24,13 @@ from mpqueue._util.plural import count
 from mpqueue.cli.commands.doctor import space
 from mpqueue.cli.support import output
 from mpqueue.reader import Counts, Inspection, inspect
-from mpqueue.reader.control import is_kept
-from mpqueue.reader.segment import allocated_bytes, list_segments
-from mpqueue.reader.stats import allocated_free_bytes, free_bytes_by_limit, read_stats
+from mpqueue.reader.segment import list_segments
+from mpqueue.reader.stats import (
+    allocated_free_bytes,
+    free_bytes_by_limit,
+    read_detached,
+    read_stats,
+)
 
 _STALL_S = 2.0  # How long a process may keep others waiting before it is reported.
 # If delivery is paused for at least this many more seconds to retry an item alone, treat the pause
@@ -96,7 +100,8 @@ def limits(view: Inspection, counts: Counts, now: Stats | None) -> Iterator[str]
         text = f"a put was refused because it did not fit in the remaining {left}"
     else:
         return
-    used = {"capacity": depth, "max_bytes": backlog, "max_segments": _segment_files(view)}
+    segments = len(list_segments(view.path))
+    used = {"capacity": depth, "max_bytes": backlog, "max_segments": segments}
     changes = {name: 2 * max(options[name], used[name]) for name in reached}
     if "capacity" in changes and options["max_bytes"]:
         needed = changes["capacity"] * sizing.SMALLEST_FRAME
@@ -129,15 +134,7 @@ def detached_segments(view: Inspection) -> list[int]:
     Such a file is called detached. Its items are slow, delayed or being retried. The list is empty
     if the queue awaits recovery.
     """
-    control = view.source.control
-    if control is None or not control.values["held_segments"]:
-        return []
-    sizes = []
-    for generation, name in list_segments(view.path).items():
-        if generation < control.values["oldest_generation"] and not is_kept(control, generation):
-            with contextlib.suppress(FileNotFoundError):
-                sizes.append(allocated_bytes((view.path / name).stat()))
-    return sizes
+    return [size for _, size in read_detached(view)]
 
 
 def describe_detached(view: Inspection) -> str:
@@ -157,17 +154,13 @@ def describe_detached(view: Inspection) -> str:
     )
 
 
-def _segment_files(view: Inspection) -> int:
-    return len(list(view.path.glob("segment-*")))
-
-
 def _free_after_recovery(view: Inspection, depth: int, backlog: int) -> dict[str, int]:
     """Estimate how many bytes each limit will still allow after recovery.
 
     Free space in the last segment is not counted, because recovery closes that segment.
     """
     options = view.options
-    unused = options["max_segments"] - 1 - (_segment_files(view) if depth else 0)
+    unused = options["max_segments"] - 1 - (len(list_segments(view.path)) if depth else 0)
     average = sizing.average_frame(backlog, depth)
     free = {"max_segments": unused * max(options["segment_size"], average)}
     if options["capacity"]:
