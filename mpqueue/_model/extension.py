@@ -10,7 +10,8 @@ from collections.abc import Mapping
 Failure = tuple[int, str]
 """The time of a failed delivery, in nanoseconds since the Unix epoch, and its reason."""
 
-MAX_HEADER_BYTES = 61_440
+HEADERS_MAX = 61_440  # The total size of an item's headers in bytes.
+KEY_MAX = 1024  # The size of a deduplication key in bytes.
 
 _PREFIX = struct.Struct("<HH")
 _ORIGIN = struct.Struct("<16sQQ")
@@ -61,7 +62,7 @@ def pack_headers(headers: Mapping[str, str]) -> bytes:
             key, value = name.encode(), text.encode()
         except UnicodeEncodeError:
             raise ValueError(f"header {name!r} cannot be encoded as UTF-8") from None
-        if len(pairs) + 2 * _PREFIX.size + len(key) + len(value) > MAX_HEADER_BYTES:
+        if len(pairs) + 2 * _PREFIX.size + len(key) + len(value) > HEADERS_MAX:
             raise ValueError(f"header {name!r} exceeds the limit of 61,440 bytes for all headers")
         pairs += _PREFIX.pack(len(key), len(value)) + key + value
     return pairs

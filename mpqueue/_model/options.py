@@ -19,9 +19,11 @@ DURABILITIES: tuple[Durability, ...] = ("none", "interval", "group", "sync")
 NO_CODEC = "bytes"
 """The codec name that is reported for a queue without a codec."""
 
+FIXED = ("segment_size", "max_members", "key_window", "codec", "mode")
+"""The options that cannot be changed after the queue is created."""
+
 _SECONDS = ("interval", "ack_linger", "retain", "lease_timeout", "dead_retain")
 _OPTIONAL = ("capacity", "max_bytes", "lease_timeout", "max_attempts", "dead_retain", "key_window")
-_FIXED = ("segment_size", "max_members", "key_window", "codec", "mode")
 _SECONDS_MAX = 1e9
 
 
@@ -219,12 +221,12 @@ def warn_if_ignored(path: str, given: Mapping[str, Any], stored: Mapping[str, An
     kept = " ".join(_assignment(name, getattr(options, name)) for name in names)
     ignored = " ".join(_assignment(name, given[name]) for name in names)
     message = f"{path}: using the stored {kept} instead of the requested {ignored}"
-    if tunable := [_assignment(name, given[name]) for name in names if name not in _FIXED]:
+    if tunable := [_assignment(name, given[name]) for name in names if name not in FIXED]:
         command = shlex.join(["mpqueue", "set", path, *tunable])
         message += f"; to change the queue, call set_options() or run `{command}`"
     if "mode" in names:
         message += "; to change the mode, use chmod -R"
-    if fixed := [name for name in names if name in _FIXED and name != "mode"]:
+    if fixed := [name for name in names if name in FIXED and name != "mode"]:
         message += f"; to change {', '.join(fixed)}, create another queue"
     log.warn_caller(message)
 

@@ -9,6 +9,7 @@ import fcntl
 import functools
 import os
 import struct
+import termios
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -120,6 +121,13 @@ def is_locked(descriptor: int, byte: int, length: int = 1) -> bool:
     return kind != fcntl.F_UNLCK
 
 
+def find_lock(descriptor: int, start: int, length: int) -> int | None:
+    """Return the offset of a lock that another process holds in a range of bytes, or None."""
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0)
+    kind, _, offset, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
+    return None if kind == fcntl.F_UNLCK else int(offset)
+
+
 def anonymous_file(name: str) -> int:
     """Create a file without a path, in memory if possible, and return its descriptor."""
     if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
@@ -138,6 +146,11 @@ def unnamed_file(directory: int) -> int:
 def pipe_size(descriptor: int) -> int:
     """Return the capacity of a pipe in bytes."""
     return fcntl.fcntl(descriptor, fcntl.F_GETPIPE_SZ)
+
+
+def unread_bytes(descriptor: int) -> int:
+    """Return the number of bytes that are waiting to be read from a pipe or a socket."""
+    return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))[0])
 
 
 def grow_pipe(descriptor: int, size: int) -> None:

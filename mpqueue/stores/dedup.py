@@ -16,11 +16,10 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from mpqueue._model.extension import KEY_MAX
 from mpqueue.exceptions import OptionsMismatch
 from mpqueue.stores.base import Op, Store
 from mpqueue.stores.entry import KEYS, key_of, scan
-
-KEY_MAX = 1024
 
 
 def checked(key: object) -> bytes:

@@ -36,12 +36,12 @@ def run(args: argparse.Namespace) -> int:
         raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
     if args.json:
         output.print_json(vars(backup))
-        return _check(backup.path)
-    contents = count(backup.items, "item")
-    if backup.dead_letters:
-        contents += f" and {count(backup.dead_letters, 'dead letter')}"
-    size = output.human_bytes(backup.disk_bytes)
-    print(f"{output.printable(backup.path)}: {contents}, {size}")
+    else:
+        contents = count(backup.items, "item")
+        if backup.dead_letters:
+            contents += f" and {count(backup.dead_letters, 'dead letter')}"
+        size = output.human_bytes(backup.disk_bytes)
+        print(f"{output.printable(backup.path)}: {contents}, {size}")
     return _check(backup.path)
 
 

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import mpqueue
 from mpqueue._util.plural import count
 from mpqueue.cli.support import arguments, exit_codes, key_file, output
 from mpqueue.cli.support.sd_notify import Notifier
@@ -134,33 +135,7 @@ def run(args: argparse.Namespace) -> int:
             )
         try:
             if args.check:
-                last = forwarder.check()
-                offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
-                if forwarder.missing:
-                    offset = (
-                        f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
-                        "next run to this sink resends or counts as lost"
-                    )
-                if forwarder.lost:
-                    offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
-                incomplete = forwarder.missing or forwarder.lost
-                unverified = list(getattr(sink, "unverified", ()))
-                if forwarder._restored:
-                    unverified.append(
-                        "whether the original queue found a loss after the backup, so the first "
-                        "run needs --trust-backup or --acked resend"
-                    )
-                if args.allow_weak:
-                    unverified.append(
-                        "whether the sink keeps confirmed items, because --allow-weak skips checks"
-                    )
-                status = "connected" if unverified or incomplete else "OK"
-                output.report(
-                    f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued"
-                )
-                for subject in unverified:
-                    output.report(f"{sink.name}: unknown: {subject}")
-                return exit_codes.CORRUPT if incomplete else exit_codes.OK
+                return _check(forwarder, sink, queue, args.allow_weak)
             return _forward(forwarder, args.once)
         except SinkRefused as error:
             output.report(f"{sink.name}: {error}")
@@ -173,6 +148,35 @@ def run(args: argparse.Namespace) -> int:
         except SinkLost as error:
             output.report(str(error))
             return exit_codes.CORRUPT
+
+
+def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: bool) -> int:
+    """Report the state of the sink without sending anything, and return the exit code."""
+    last = forwarder.check()
+    offset = f"last item sent is {last[0]}:{last[1]}" if last else "nothing sent yet"
+    if forwarder.missing:
+        offset = (
+            f"the sink lacks up to {count(forwarder.missing, 'acked item')}, which the "
+            "next run to this sink resends or counts as lost"
+        )
+    if forwarder.lost:
+        offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
+    incomplete = forwarder.missing or forwarder.lost
+    unverified = list(getattr(sink, "unverified", ()))
+    if forwarder._restored:
+        unverified.append(
+            "whether the original queue found a loss after the backup, so the first "
+            "run needs --trust-backup or --acked resend"
+        )
+    if allow_weak:
+        unverified.append(
+            "whether the sink keeps confirmed items, because --allow-weak skips checks"
+        )
+    status = "connected" if unverified or incomplete else "OK"
+    output.report(f"{sink.name}: {status}; {offset}, {count(len(queue), 'item')} queued")
+    for subject in unverified:
+        output.report(f"{sink.name}: unknown: {subject}")
+    return exit_codes.CORRUPT if incomplete else exit_codes.OK
 
 
 def _forward(forwarder: Forwarder, once: bool) -> int:

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import fcntl
 import io
+import math
 import os
 import sys
 import time
@@ -153,7 +154,7 @@ def _would_extend_partial_item(form: str) -> bool:
             complete = end == size
         else:
             file.seek(max(size - 1, 0))
-            complete = file.read(1) in (b"", framing.SEPARATORS.get(form, b"\n"))
+            complete = file.read(1) in (b"", pipe_format.ENDINGS[form])
         # If the file has grown, another process was in the middle of a write.
         return not complete and os.fstat(descriptor).st_size == size
     return False
@@ -172,11 +173,11 @@ class _ItemWriter:
         locate = framing.locator(queues.meta(consumer.queue.path))
         self._encode = framing.encoder(form, locate, **fields)
         self._reader = stdout_pipe.Reader()
-        self._reader.announce(form)
-        if self._reader.is_pipe and fields:
-            pipe_format.announce_codec(self._reader.descriptor, fields["body_codec"])
         if self._reader.is_pipe:
+            pipe_format.announce(self._reader.descriptor, form)
             pipe_format.announce_source(self._reader.descriptor, consumer.queue.uuid)
+            if fields:
+                pipe_format.announce_codec(self._reader.descriptor, fields["body_codec"])
         self._policy = policy
         # Undecodable items that stay in flight until exit, so that this process does not receive
         # them again. They come from --undecodable keep, or could not be dead-lettered.
@@ -255,16 +256,7 @@ class _ItemWriter:
                 output.report(str(failure))
                 if self._policy == "stop":
                     return failure
-                if self._policy == "dead":
-                    try:
-                        item.dead_letter("cannot be decoded")
-                    except (mpqueue.Full, mpqueue.NoSpace) as error:
-                        output.report(f"item {item.id} stays queued: {error}")
-                        self._kept.append(item)
-                elif self._policy == "skip":
-                    item.ack()
-                else:
-                    self._kept.append(item)
+                self._pass_over(item)
                 continue
             if self._separator is not None and self._separator in body:
                 if not self._single:
@@ -273,7 +265,8 @@ class _ItemWriter:
                         "would be read as several items; it stays queued. Use --jsonl or "
                         "--frame u32"
                     )
-                self._reader.announce(pipe_format.AMBIGUOUS)
+                if self._reader.is_pipe:
+                    pipe_format.announce(self._reader.descriptor, pipe_format.AMBIGUOUS)
             data = self._encode(item, body)
             if piped:
                 self._reader.make_room(len(data))
@@ -289,6 +282,19 @@ class _ItemWriter:
                     raise
             written.append(item)
         return None
+
+    def _pass_over(self, item: mpqueue.Item) -> None:
+        """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
+        if self._policy == "dead":
+            try:
+                item.dead_letter("cannot be decoded")
+            except (mpqueue.Full, mpqueue.NoSpace) as error:
+                output.report(f"item {item.id} stays queued: {error}")
+                self._kept.append(item)
+        elif self._policy == "skip":
+            item.ack()
+        else:
+            self._kept.append(item)
 
     def end(self, if_empty: int) -> int:
         """Release the undecodable items that were kept in flight, and return the exit code.
@@ -318,11 +324,11 @@ def _wait_for_items(
 
     Raise BrokenPipeError if the reader closes stdout during the wait.
     """
-    end = None if timeout is None else time.monotonic() + timeout
+    end = math.inf if timeout is None else time.monotonic() + timeout
     while True:
-        left = PIPE_CHECK_S if end is None else min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
+        left = min(PIPE_CHECK_S, max(0.0, end - time.monotonic()))
         items = consumer.reserve_many(wanted, max_bytes=BATCH_BYTES, timeout=left)
-        if items or (end is not None and time.monotonic() >= end):
+        if items or time.monotonic() >= end:
             return items
         if stdout_pipe.reader_gone():
             raise BrokenPipeError

@@ -148,8 +148,7 @@ def _max_item(path: str) -> int:
     """Return the size limit for input items in bytes, which is max_item if the queue exists."""
     if not queues.exists(path):
         return framing.FRAME_MAX
-    with inspect(path) as view:
-        return int(view.meta.options["max_item"])
+    return int(queues.meta(path).options["max_item"])
 
 
 def _identity(

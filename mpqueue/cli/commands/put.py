@@ -13,6 +13,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core import retries
+from mpqueue._model.extension import KEY_MAX
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
@@ -276,10 +277,8 @@ def _keys(args: argparse.Namespace) -> tuple[str | None, bytes | None]:
     if args.key_from == "":
         raise exit_codes.UsageError("--key-from is empty; pass a delimiter or a JSON field name")
     key = None if args.key is None else os.fsencode(args.key)
-    if key is not None and not 1 <= len(key) <= framing.KEY_MAX:
-        raise exit_codes.UsageError(
-            f"--key has {len(key)} bytes (must be 1 to {framing.KEY_MAX:,})"
-        )
+    if key is not None and not 1 <= len(key) <= KEY_MAX:
+        raise exit_codes.UsageError(f"--key has {len(key)} bytes (must be 1 to {KEY_MAX:,})")
     key_from = args.key_from
     if key_from is not None and args.format != "jsonl":
         key_from = key_from.replace("\\t", "\t")

@@ -6,6 +6,7 @@ import argparse
 import os
 from typing import Any
 
+from mpqueue._model.options import FIXED
 from mpqueue.cli.support import arguments, exit_codes, queues
 
 EXAMPLES = """
@@ -13,7 +14,7 @@ mpqueue set jobs max_attempts=5 backoff=1s,30s,5m
 mpqueue set jobs capacity=none
 """
 
-_CHANGEABLE = [name for name in arguments.OPTIONS if name not in arguments.FIXED_OPTIONS]
+_CHANGEABLE = [name for name in arguments.OPTIONS if name not in FIXED]
 
 
 def configure(parser: argparse.ArgumentParser) -> None:

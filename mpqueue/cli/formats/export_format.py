@@ -119,7 +119,7 @@ def _from_line(line: bytes) -> framing.Entry | None:
         if (
             seq == str(item.seq)
             and (isinstance(text, str) ^ isinstance(binary, bytes))
-            and (headers is None or len(line) < framing.HEADERS_MAX)
+            and (headers is None or len(line) < extension.HEADERS_MAX)
         ):
             origin = _pack_origin(_packed_prefix(prefix), item.seq)
             metadata = _new(

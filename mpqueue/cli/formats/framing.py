@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpqueue._model import extension, layout
+from mpqueue._model.extension import HEADERS_MAX, KEY_MAX
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support import pipe_format, queues, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from mpqueue.reader.files import Meta
 
 FRAME_MAX = 1 << 31
-HEADERS_MAX = 61_440
-KEY_MAX = 1024
 _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 # The fields of a line that mpqueue wrote for an item or a dead letter. It always has enqueued_at.
 _OUTPUT_FIELDS = _FIELDS | {
@@ -207,7 +206,7 @@ def parse_batches(
 def _read_split(
     descriptor: int, form: str, max_length: int, max_size: int
 ) -> Iterator[list[bytes]]:
-    separator = SEPARATORS.get(form, b"\n")
+    separator = pipe_format.ENDINGS[form]
     pending: list[bytes] = []
     size = 0
     for chunk in stdin_pipe.chunks(descriptor, form, lambda: size):  # noqa: B023

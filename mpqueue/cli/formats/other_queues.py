@@ -14,9 +14,9 @@ import re
 import sqlite3
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, NoReturn
-from urllib.parse import quote
 
 from mpqueue._util.plural import count
 from mpqueue.cli.support.exit_codes import UsageError
@@ -152,52 +152,51 @@ def _unpickle(file: BinaryIO) -> Any:
 # ---- databases ----------------------------------------------------------------------------------
 
 
+class _Table(NamedTuple):
+    """The queries that read one queue in a database."""
+
+    items: str
+    """Selects a (key, value, is_object, time) row for each item, in delivery order."""
+    failed: str = "SELECT 0"
+    """Counts the items that are marked as failed."""
+
+
 def _database(path: Path, table: str | None) -> Iterator[ForeignItem]:
-    address = f"file:{quote(str(path.absolute()))}?mode=ro"
-    connection = sqlite3.connect(address, uri=True, isolation_level=None)
-    try:
-        connection.execute("BEGIN")  # Read from one consistent snapshot.
-        queries = _queries(connection)
-        if not queries:
-            raise UsageError(f"{path} contains no persist-queue, litequeue or queuelib table")
-        if table is not None and table not in queries:
-            known = ", ".join(queries)
-            raise UsageError(f"{path} has no queue table named {table!r}; choose from {known}")
-        filled = [name for name in queries if _has_row(connection, queries[name])]
-        if table is None and len(filled) > 1:
+    address = f"{path.absolute().as_uri()}?mode=ro"
+    with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as connection:
+        try:
+            connection.execute("BEGIN")  # Read from one consistent snapshot.
+            if chosen := _choose_table(connection, path, table):
+                yield from _rows(connection, path, chosen)
+        except sqlite3.DatabaseError as error:
+            raise UsageError(f"{path}: cannot be read: {error}") from None
+
+
+def _choose_table(connection: sqlite3.Connection, path: Path, name: str | None) -> _Table | None:
+    """Return the table `name`, or else the only one with items, or None if all are empty."""
+    tables = _tables(connection)
+    if not tables:
+        raise UsageError(f"{path} contains no persist-queue, litequeue or queuelib table")
+    if name is None:
+        filled = [each for each in tables if _has_row(connection, tables[each].items)]
+        if len(filled) > 1:
             raise UsageError(f"{path} contains several queues; pass --table {' or '.join(filled)}")
-        for name in [table] if table is not None else filled:
-            _report_failed(connection, path, name)
-            for key, value, is_object, when in connection.execute(queries[name]):
-                if is_object:
-                    value = _deserialize(value)
-                elif isinstance(value, str):
-                    value = value.encode()
-                yield ForeignItem(
-                    value, None if key is None else key.encode(), bool(is_object), when
-                )
-    except sqlite3.DatabaseError as error:
-        raise UsageError(f"{path}: cannot be read: {error}") from None
-    finally:
-        connection.close()
+        return tables[filled[0]] if filled else None
+    if name not in tables:
+        known = ", ".join(tables)
+        raise UsageError(f"{path} has no queue table named {name!r}; choose from {known}")
+    return tables[name]
 
 
-def _report_failed(connection: sqlite3.Connection, path: Path, table: str) -> None:
-    quoted = _quoted(table)
-    columns = {row[1] for row in connection.execute(f"PRAGMA table_info({quoted})")}
-    if "status" in columns:
-        query = f"SELECT count(*) FROM {quoted} WHERE status > ?"
-        (failed,) = connection.execute(
-            query, [DONE if "message_id" in columns else ACKED]
-        ).fetchone()
-        if failed:
-            report(
-                f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported"
-            )
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+def _rows(connection: sqlite3.Connection, path: Path, table: _Table) -> Iterator[ForeignItem]:
+    if failed := connection.execute(table.failed).fetchone()[0]:
+        report(f"{path}: {count(failed, 'item', 'are')} marked as failed and will not be imported")
+    for key, value, is_object, when in connection.execute(table.items):
+        if is_object:
+            value = _deserialize(value)
+        elif isinstance(value, str):
+            value = value.encode()
+        yield ForeignItem(value, None if key is None else key.encode(), bool(is_object), when)
 
 
 def _deserialize(data: bytes) -> Any:
@@ -213,26 +212,28 @@ def _has_row(connection: sqlite3.Connection, query: str) -> bool:
     return connection.execute(f"{query} LIMIT 1").fetchone() is not None
 
 
-def _queries(connection: sqlite3.Connection) -> dict[str, str]:
-    """Map each queue table to a query for (key, value, is_object, time) rows in delivery order."""
-    queries = {}
+def _tables(connection: sqlite3.Connection) -> dict[str, _Table]:
+    """Recognize the queue tables by their columns, and return them by name."""
+    tables = {}
     for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'"):
-        quoted = _quoted(name)
+        quoted = '"' + name.replace('"', '""') + '"'
         columns = {row[1] for row in connection.execute(f"PRAGMA table_info({quoted})")}
         if {"data", "message_id", "status"} <= columns:  # litequeue
-            queries[name] = (
+            tables[name] = _Table(
                 f"SELECT message_id, data, 0, in_time FROM {quoted} WHERE status < {DONE} "
-                "ORDER BY message_id"
+                "ORDER BY message_id",
+                f"SELECT count(*) FROM {quoted} WHERE status > {DONE}",
             )
         elif {"_id", "data", "timestamp"} <= columns:  # persist-queue
-            unacked = f"WHERE status < {ACKED}" if "status" in columns else ""
+            status = "status" if "status" in columns else "0"
             order = "DESC" if "filo_queue" in name else "ASC"
             priority = "priority, " if "priority" in columns else ""
-            queries[name] = (
+            tables[name] = _Table(
                 "SELECT _id || '@' || printf('%.6f', timestamp), data, 1, "
                 "CAST(timestamp * 1e9 AS INTEGER) "
-                f"FROM {quoted} {unacked} ORDER BY {priority}_id {order}"
+                f"FROM {quoted} WHERE {status} < {ACKED} ORDER BY {priority}_id {order}",
+                f"SELECT count(*) FROM {quoted} WHERE {status} > {ACKED}",
             )
         elif columns == {"id", "item"}:  # queuelib
-            queries[name] = f"SELECT NULL, item, 0, 0 FROM {quoted} ORDER BY id"
-    return queries
+            tables[name] = _Table(f"SELECT NULL, item, 0, 0 FROM {quoted} ORDER BY id")
+    return tables

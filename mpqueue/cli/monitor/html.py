@@ -39,14 +39,6 @@ th { font-weight: 500; color: var(--dim); } th:first-child, td:first-child { tex
 td { overflow-wrap: anywhere; } .wide { overflow-x: auto; }
 """
 _WIDTH = 880
-_STATES = (
-    ("acked", "items_acked", "--e"),
-    ("skipped", "items_skipped", "--d"),
-    ("lost or gaps", "", "--bad"),
-    ("in flight", "reserved_items", "--c"),
-    ("ready", "ready_items", "--a"),
-    ("delayed", "delayed_items", "--b"),
-)
 _CELLS = {
     "resolved": "--d",
     "held": "--c",
@@ -132,11 +124,15 @@ def _depth_chart(uuid: str, samples: Sequence[history.Sample]) -> Iterator[str]:
 
 def _item_states(stats: mpqueue.Stats) -> Iterator[str]:
     """Draw a stacked bar of all items ever enqueued, by their current state."""
-    parts = []
-    for name, field, color in _STATES:
-        count = getattr(stats, field) if field else stats.lost_items + stats.claim_gaps
-        if count:
-            parts.append((name, count, color))
+    states = (
+        ("acked", stats.items_acked, "--e"),
+        ("skipped", stats.items_skipped, "--d"),
+        ("lost or gaps", stats.lost_items + stats.claim_gaps, "--bad"),
+        ("in flight", stats.reserved_items, "--c"),
+        ("ready", stats.ready_items, "--a"),
+        ("delayed", stats.delayed_items, "--b"),
+    )
+    parts = [(name, count, color) for name, count, color in states if count]
     total = sum(count for _, count, _ in parts)
     yield f"<h2>Items by state ({stats.items_enqueued:,} enqueued)</h2>"
     if not total:

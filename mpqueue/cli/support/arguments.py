@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from mpqueue._model.options import DURABILITIES
 from mpqueue.cli.support import exit_codes
 
 DURATION_MAX = 1_000_000_000
@@ -83,7 +84,7 @@ def durability(text: str) -> tuple[str, float | None]:
     The interval is None unless the text gives one, as in "interval:50ms".
     """
     name, _, interval = text.partition(":")
-    if name not in ("sync", "group", "interval", "none") or (interval and name != "interval"):
+    if name not in DURABILITIES or (interval and name != "interval"):
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a durability policy; use sync, group, interval, interval:50ms or none"
         )
@@ -203,9 +204,6 @@ OPTIONS: Mapping[str, Option] = {
     ),
     "mode": Option(_mode, "permissions of the queue's files: 0600, 0660 or 0666", "MODE", "0600"),
 }
-
-FIXED_OPTIONS = ("segment_size", "max_members", "key_window", "codec", "mode")
-"""Options that cannot be changed after the queue is created."""
 
 
 def option_values(given: Mapping[str, Any]) -> dict[str, Any]:

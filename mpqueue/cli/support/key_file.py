@@ -15,15 +15,13 @@ import mpqueue
 from mpqueue import _native
 from mpqueue._model import extension, layout
 from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.codecs import Aes, Bytes, Codec
+from mpqueue.codecs.encrypted import SUFFIX as _AES
+from mpqueue.codecs.fields import FieldCipher
 from mpqueue.exceptions import CodecError, KeyMismatch
 
 if TYPE_CHECKING:
-    from mpqueue._core.dead_letters import DeadLetter
-    from mpqueue.codecs import Aes, Codec
-    from mpqueue.codecs.fields import FieldCipher
     from mpqueue.reader import Inspection, QueueRecord
-
-_AES = "+aes"
 
 
 def _file_name(text: str) -> str:
@@ -73,8 +71,6 @@ def codec(name: str, key_file: str) -> Aes[Any]:
 
     Raises UsageError if the key file is invalid or the cryptography package is missing.
     """
-    from mpqueue.codecs import Aes, Bytes
-
     inner = Bytes()
     inner.name = name.removesuffix(_AES)
     with exit_codes.as_usage_error(ImportError, TypeError, ValueError):
@@ -153,7 +149,6 @@ def reader(view: Inspection, key_file: str | None) -> Decryptor | None:
         if is_encrypted(name):
             output.report(f"{path}: items are encrypted and shown as stored; --key-file decrypts")
         return None
-    from mpqueue.codecs.fields import FieldCipher
 
     check(path, name, key_file)
     if parent := _parent_queue(path):  # Dead letters are encrypted with the parent queue's keys.
@@ -188,7 +183,7 @@ def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, obje
     return {"ciphertext": True} if decryptor is None else {"codec": name}
 
 
-def decrypted_body(record: QueueRecord | DeadLetter, decryptor: Decryptor | None) -> bytes:
+def decrypted_body(record: QueueRecord | mpqueue.DeadLetter, decryptor: Decryptor | None) -> bytes:
     """Decrypt and return the record's body, or return it as stored if `decryptor` is None.
 
     Raises CodecError if the body cannot be decrypted.

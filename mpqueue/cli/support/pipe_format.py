@@ -18,9 +18,9 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import struct
 import zlib
 
+from mpqueue._util import linux
 from mpqueue.cli.support.exit_codes import UsageError
 
 AMBIGUOUS = "ambiguous"
@@ -49,7 +49,6 @@ _NAME_MAX = 256
 _CODECS = 1 << 61
 _CODEC_SLOTS = (1 << 32) + 2
 _SOURCES = 1 << 62
-_FLOCK = struct.Struct("hhqqi4x")
 
 
 def announce(descriptor: int, form: str) -> None:
@@ -103,16 +102,14 @@ def _codec_offset(codec: str) -> int:
     return _CODECS + (1 + zlib.crc32(codec.encode())) * _PIDS
 
 
-def _lock(descriptor: int, offset: int) -> None:
+def _lock(descriptor: int, offset: int, kind: int = fcntl.LOCK_EX) -> None:
     with contextlib.suppress(OSError):  # Some sandboxes do not support locks on pipes.
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
+        fcntl.lockf(descriptor, kind | fcntl.LOCK_NB, 1, offset)
 
 
 def announce_reader(descriptor: int, form: str) -> None:
     """Announce that this process reads the format `form` from a pipe, and stores the items."""
-    offset = _READERS + _READ_FORMATS.index(form)
-    with contextlib.suppress(OSError):
-        fcntl.lockf(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, offset)
+    _lock(descriptor, _READERS + _READ_FORMATS.index(form), fcntl.LOCK_SH)
 
 
 def reader_format(descriptor: int) -> str | None:
@@ -149,12 +146,11 @@ def _locked(descriptor: int, offset: int, length: int) -> bool:
 
 def _find_lock(descriptor: int, offset: int, length: int) -> int:
     """Return the offset of a lock that another command holds in this range of the pipe, or 0."""
-    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, length, 0)
     try:
-        kind, _, start, _, _ = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, query))
+        start = linux.find_lock(descriptor, offset, length)
     except OSError:
         return 0
-    return int(start) if kind != fcntl.F_UNLCK and start >= _READERS else 0
+    return start if start is not None and start >= _READERS else 0
 
 
 def _problem(written: str, form: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -59,8 +60,6 @@ def busy(activity: str) -> Iterator[None]:
     if not output.supports_ansi(sys.stderr):
         yield
         return
-    import threading
-
     finished = threading.Event()
 
     def tick() -> None:

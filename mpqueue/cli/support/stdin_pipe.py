@@ -8,11 +8,9 @@ item. If `put` refuses the item or is killed, the item stays in queue A.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import select
 import stat
-import termios
 from collections.abc import Callable, Iterator
 
 from mpqueue._util import linux, progress
@@ -139,8 +137,7 @@ class _Socket:
     def _ended(self) -> bool:
         if not self._has_messages:
             return True
-        closed = self._closed.poll(0)
-        return bool(closed) and not any(fcntl.ioctl(self._connection, termios.FIONREAD, bytes(4)))
+        return bool(self._closed.poll(0)) and not linux.unread_bytes(self._connection.fileno())
 
     def take(self, size: int) -> bytes:
         return self._connection.recv(size)

@@ -13,7 +13,7 @@ import termios
 import time
 
 from mpqueue._util import linux
-from mpqueue.cli.support import output, pipe_format
+from mpqueue.cli.support import output
 
 _SPIN_S = 100e-6
 _MAX_PAUSE_S = 0.02
@@ -42,11 +42,6 @@ class Reader:
         self.is_pipe = stat.S_ISFIFO(mode)
         self.exists = self._socket or self.is_pipe
 
-    def announce(self, form: str) -> None:
-        """Tell a `put` or `import` at the other end of a pipe which format is being written."""
-        if self.is_pipe:
-            pipe_format.announce(self.descriptor, form)
-
     def make_room(self, size: int) -> None:
         """Try to enlarge the pipe so that a write of `size` bytes fits in it.
 
@@ -61,11 +56,12 @@ class Reader:
 
         For a socket, return 0 if all output has been read, and `sys.maxsize` otherwise.
         """
-        request = termios.TIOCOUTQ if self._socket else termios.FIONREAD
-        size = int(struct.unpack("i", fcntl.ioctl(self.descriptor, request, bytes(4)))[0])
+        if not self._socket:
+            return linux.unread_bytes(self.descriptor)
+        (size,) = struct.unpack("i", fcntl.ioctl(self.descriptor, termios.TIOCOUTQ, bytes(4)))
         # When the reader closes a socket, its unread data is discarded and the size drops to 0. The
         # kernel first sets POLLERR on this end, so treat POLLERR as unread output.
-        return sys.maxsize if self._socket and (size or _events() & select.POLLERR) else size
+        return sys.maxsize if size or _events() & select.POLLERR else 0
 
     def wait(self, reason: str = "only then are items acked") -> None:
         """Wait until all flushed output is read.

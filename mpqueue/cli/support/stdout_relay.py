@@ -58,7 +58,7 @@ class StdoutRelay(OutputRelay):
         self._blocked = False
         self._error: Exception | None = None
         self._report_at = self._stop_by = math.inf
-        reader.announce(pipe_format.JOBS)
+        pipe_format.announce(reader.descriptor, pipe_format.JOBS)
 
     @property
     def pending(self) -> bool:

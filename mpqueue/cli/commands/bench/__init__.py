@@ -102,7 +102,7 @@ def _readable(value: Any) -> str:
 
 
 def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
-    consumer = subprocesses.start(_consume, path, work / "consumer")
+    consumer = subprocesses.start(_consume, path)
     with contextlib.closing(subprocesses.StartBarrier()) as barrier:
         load = (barrier, args.size, args.batch, args.seconds)
         producers = [
@@ -119,7 +119,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
     seconds = time.monotonic() - started
     with mpqueue.Queue(path, create=False) as queue:
         stats = queue.stats()
-    consumed = json.loads((work / "consumer").read_text())["items"]
+    consumed = stats.items_acked
     puts = [json.loads((work / f"producer-{n}").read_text()) for n in range(args.producers)]
     items = sum(put["items"] for put in puts)
     times = sorted(value for put in puts for value in put["times"])
@@ -182,16 +182,12 @@ def _produce(
     out.write_text(json.dumps({"items": items, "times": kept}))
 
 
-def _consume(path: str, out: Path) -> None:
-    """Ack items until the queue is sealed and empty, then write the item count to `out`."""
+def _consume(path: str) -> None:
+    """Ack items until the queue is sealed and empty, or the parent exits."""
     parent = os.getppid()
-    items = 0
     with mpqueue.Queue(path, create=False) as queue, queue.consumer(wait=30) as consumer:
         while os.getppid() == parent:
             try:
-                batch = consumer.reserve_many(1000, timeout=1.0)
+                consumer.ack_many(consumer.reserve_many(1000, timeout=1.0))
             except mpqueue.Sealed:
                 break
-            consumer.ack_many(batch)
-            items += len(batch)
-    out.write_text(json.dumps({"items": items}))

@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from mpqueue._util.display import human_time
+
 # The size of each write in flush_us(), in bytes. It is small so that most writes go to an existing
 # page, as they do in a queue.
 _RECORD = 256
@@ -70,7 +72,7 @@ def _disk(flush: float) -> str:
             f"A flush takes {flush:.0f} us, which is suspiciously fast. Check that the disk "
             "preserves flushed data during a power cut."
         )
-    return f"A flush takes {_time(flush)}, and every durable put must wait for one."
+    return f"A flush takes {human_time(flush / 1e6)}, and every durable put must wait for one."
 
 
 def _bottleneck(result: dict[str, Any]) -> str:
@@ -109,7 +111,3 @@ def _size(number: float) -> str:
         if number >= unit:
             return f"{number / unit:.3g} {word}"
     return f"{number / 1e6:.3g} MB"
-
-
-def _time(us: float) -> str:
-    return f"{us:.0f} us" if us < 1000 else f"{us / 1000:.1f} ms"

@@ -8,10 +8,7 @@ item then leaves the last item unread, unless it fills its buffer before it star
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
-import sys
-import termios
 import threading
 import time
 
@@ -34,9 +31,6 @@ class BatchPipe:
         self._thread = threading.Thread(target=self._write, args=(writing, parts), daemon=True)
         self._thread.start()
 
-    def _unread(self) -> int:
-        return int.from_bytes(fcntl.ioctl(self.reading, termios.FIONREAD, bytes(4)), sys.byteorder)
-
     def _write(self, writing: int, parts: list[bytes | memoryview]) -> None:
         with open(writing, "wb", buffering=0) as pipe:
             # Up to half of a pipe's capacity can be lost to partly filled pages.
@@ -55,7 +49,8 @@ class BatchPipe:
     def _wait(self, limit: int) -> bool:
         """Wait until at most `limit` bytes are unread. Return False if close() is called first."""
         start = time.monotonic()
-        while self._unread() > limit:  # The kernel has no event for data leaving a pipe.
+        # The kernel has no event for data leaving a pipe.
+        while linux.unread_bytes(self.reading) > limit:
             if self._closing.wait(min(_MIN_PAUSE_S + (time.monotonic() - start) / 8, _MAX_PAUSE_S)):
                 return False
         return True
@@ -64,6 +59,6 @@ class BatchPipe:
         """Close the pipe, and return whether the whole batch was read."""
         self._closing.set()
         self._thread.join()
-        complete = self._written and not self._unread()
+        complete = self._written and not linux.unread_bytes(self.reading)
         os.close(self.reading)
         return complete

@@ -89,43 +89,37 @@ class Command(Child):
         self._batch: BatchPipe | None = None
         self.stdout: Capture | None = None
         self.pipe = relay.open_pipe()
-        try:
+        with contextlib.ExitStack() as opened, contextlib.ExitStack() as on_failure:
+            opened.callback(os.close, self.pipe.writing)
+            on_failure.callback(relay.close_pipe, self.pipe)
             if capture:
                 self.stdout = Capture()
-            with contextlib.ExitStack() as opened:
-                if isinstance(data, list):
-                    self._batch = BatchPipe(data)
-                    stdin = self._batch.reading
-                else:
-                    # A command need not read a single item, so an in-memory file is enough.
-                    file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
-                    file.write(data)
-                    file.seek(0)
-                    stdin = file.fileno()
-                self._process = subprocess.Popen(
-                    argv,
-                    stdin=stdin,
-                    stdout=self.stdout.writing if self.stdout else None,
-                    stderr=self.pipe.writing,
-                    env={**environ, RUN_ID_VARIABLE: reaper.run_id},
-                    process_group=0,
-                    # If the supervisor dies, the ProcessReaper's pipe closes and the reaper kills
-                    # every process whose environment has the run ID. The child has that environment
-                    # only after exec(). Let it inherit the pipe, which it closes on exec(), so that
-                    # the reaper does not search too early.
-                    close_fds=False,
-                )
-        except BaseException:
-            relay.close_pipe(self.pipe)
-            if self.stdout:
-                self.stdout.close()
-            if self._batch:
-                self._batch.close()
-            raise
-        finally:
-            os.close(self.pipe.writing)
-            if self.stdout:
-                os.close(self.stdout.writing)
+                opened.callback(os.close, self.stdout.writing)
+                on_failure.callback(self.stdout.close)
+            if isinstance(data, list):
+                self._batch = BatchPipe(data)
+                on_failure.callback(self._batch.close)
+                stdin = self._batch.reading
+            else:
+                # A command need not read a single item, so an in-memory file is enough.
+                file = opened.enter_context(open(linux.anonymous_file("mpqueue-item"), "wb"))
+                file.write(data)
+                file.seek(0)
+                stdin = file.fileno()
+            self._process = subprocess.Popen(
+                argv,
+                stdin=stdin,
+                stdout=self.stdout.writing if self.stdout else None,
+                stderr=self.pipe.writing,
+                env={**environ, RUN_ID_VARIABLE: reaper.run_id},
+                process_group=0,
+                # If the supervisor dies, the ProcessReaper's pipe closes and the reaper kills
+                # every process whose environment has the run ID. The child has that environment
+                # only after exec(). Let it inherit the pipe, which it closes on exec(), so that
+                # the reaper does not search too early.
+                close_fds=False,
+            )
+            on_failure.pop_all()
         self.pid = self._process.pid
         """The process id, which is also the process group id."""
         reaper.toggle(self.pid)
