@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
@@ -53,8 +54,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def _prefetch(self, timeout: float | None) -> StoreItem[T] | None:
         """Wait for an item and reserve it. The caller must pass it to `_deliver`."""
-        check_timeout(timeout)
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = _deadline(timeout)
         while True:
             item = self._next(deliver=True)
             if item is not None or not self._wait_for_more(deadline):
@@ -84,7 +84,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._check()
             return (queue._sealed or queue._is_shutdown) and queue._depth == len(self._in_flight)
 
-    def _wait_for_more(self, deadline: float | None) -> bool:
+    def _wait_for_more(self, deadline: float) -> bool:
         """Wait until an item may be ready. Return False if the deadline passes first.
 
         Raise Sealed if the queue is sealed or shut down and no more items will be delivered.
@@ -101,14 +101,12 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if queue._sealed and queue._depth == 0:
                     raise Sealed(f"{queue.path}: the queue is sealed and drained")
                 now = time.monotonic()
-                ends = [now + POLL_S, queue._delays.next_due()]
+                if deadline <= now:
+                    return False
+                ends = [deadline, now + POLL_S, queue._delays.next_due()]
                 ends += (due for due, _ in self._leases[:1])
                 if isolating:
                     ends.append(self._isolation.until)
-                if deadline is not None:
-                    if deadline <= now:
-                        return False
-                    ends.append(deadline)
                 queue._items.wait(max(0.0, min(ends) - now))
 
     def _pop_ready(self, seqs: range | None) -> int | None:
@@ -509,8 +507,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         Returns:
             Whether an item is ready.
         """
-        check_timeout(timeout)
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = _deadline(timeout)
         while self._isolation.blocks() or self.peek() is None:
             if not self._wait_for_more(deadline):
                 return False
@@ -578,3 +575,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def __repr__(self) -> str:
         return f"<mpqueue.stores.StoreConsumer of {self.queue.path!r}{' closed' * self.closed}>"
+
+
+def _deadline(timeout: float | None) -> float:
+    """Validate `timeout`, and return the monotonic time at which it expires."""
+    check_timeout(timeout)
+    return math.inf if timeout is None else time.monotonic() + timeout

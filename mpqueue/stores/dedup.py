@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from mpqueue._model.extension import KEY_MAX
 from mpqueue.exceptions import OptionsMismatch
 from mpqueue.stores.base import Op, Store
 from mpqueue.stores.entry import KEYS, key_of, scan
+from mpqueue.stores.put import Put
 
 
 def checked(key: object) -> bytes:
@@ -47,7 +47,7 @@ class DedupWindow:
         """Load the newest `window` keys and delete the older ones. None disables deduplication."""
         self.window = window
         self._known: dict[bytes, int] = {}  # Sequence numbers by key hash, oldest first.
-        self._pending: dict[bytes, Any] = {}  # Uncommitted puts by key hash.
+        self._pending: dict[bytes, Put] = {}  # Uncommitted puts by key hash.
         if window is None:
             return
         old: list[Op] = []
@@ -79,11 +79,11 @@ class DedupWindow:
             seen.add(name)
         return chosen
 
-    def find(self, name: bytes) -> tuple[int, Any]:
+    def find(self, name: bytes) -> tuple[int, Put | None]:
         """Return the sequence number for a key hash, and its put if that is not committed yet."""
         return self._known[name], self._pending.get(name)
 
-    def remember(self, name: bytes, seq: int, put: object) -> list[Op]:
+    def remember(self, name: bytes, seq: int, put: Put) -> list[Op]:
         """Index a key hash and return the operations to add to its item's commit.
 
         The operations store the hash, and delete the oldest keys if the window overflows.

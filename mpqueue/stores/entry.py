@@ -11,7 +11,7 @@ import struct
 import time
 import uuid
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
@@ -140,18 +140,16 @@ def delayed(entry: Entry, delay: float) -> Entry:
     return with_due(entry, time.time_ns() + int(delay * 1e9))
 
 
-def moved(entry: Entry, origin: bytes, **more: Any) -> Entry:
+def moved(entry: Entry, origin: bytes, metadata: Mapping[int, bytes]) -> Entry:
     """Return a copy of `entry` for a requeue, a dead-lettering or a redrive.
 
-    The copy keeps the original item ID. Its delay and failure metadata are replaced by `more`,
-    whose keys are the lowercase names of `layout.EXT_*` constants.
+    The copy keeps the original item ID. Its delay and failure metadata are replaced by `metadata`.
     """
     kept = extension.unpack(entry.extension)
     for kind in _RETRY_METADATA:
         kept.pop(kind, None)
     kept.setdefault(layout.EXT_ORIGIN, origin)
-    kept.update({getattr(layout, f"EXT_{name.upper()}"): value for name, value in more.items()})
-    return entry._replace(extension=extension.pack(kept))
+    return entry._replace(extension=extension.pack({**kept, **metadata}))
 
 
 def begin_epoch(store: Store) -> tuple[str, int, bool]:

@@ -170,12 +170,9 @@ class InFlight(Generic[T]):
 
     def _postpone(self, seq: int, delay: float) -> None:
         """Make an item in flight ready after `delay` seconds. The caller holds the lock."""
-        if not delay:
-            self._return(seq)
-            return
-        del self._in_flight[seq]
-        self.queue._delays.add(seq, time.monotonic() + delay)
-        self.queue._items.notify_all()
+        if delay:
+            self.queue._delays.add(seq, time.monotonic() + delay)
+        self._return(seq)
 
     def _separate(self, seq: int, count: int) -> None:
         """Return an item to the queue after a failure that another item may have caused.

@@ -14,6 +14,7 @@ import errno
 import os
 import struct
 import threading
+import time
 from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any, Generic, Literal, Self
@@ -26,6 +27,7 @@ from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import to_native
 from mpqueue._model.stats import Stats
 from mpqueue.codecs import Aes, Codec, registry
+from mpqueue.codecs.keys import KeyRecord
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
@@ -42,7 +44,7 @@ from mpqueue.stores.dedup import DedupWindow
 from mpqueue.stores.delays import Delays
 from mpqueue.stores.entry import CIPHERS, ITEMS, KEYS, META
 from mpqueue.stores.in_flight import POLL_S
-from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin, deadline_after, time_left
+from mpqueue.stores.producer import NOT_WRITTEN, ProducerMixin
 from mpqueue.stores.put import Put
 from mpqueue.stores.reentry import ReentryGuard
 from mpqueue.stores.stats import Counters, stats_of
@@ -166,7 +168,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _files_uuid(self) -> str:
         return self.uuid
 
-    def _keys(self) -> tuple[str, str, tuple[tuple[int, bytes], ...], bytes]:
+    def _keys(self) -> KeyRecord:
         """Return the record of the queue's encryption keys. See `codecs.keys`."""
         value = self.store.get(CIPHERS) or b""
         mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
@@ -226,12 +228,12 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             ConsumerBusy: Another consumer is still open.
         """
         check_timeout(wait)
-        deadline = deadline_after(wait or 0)
+        deadline = time.monotonic() + (wait or 0)
         with self._state_lock:
             self._check()
-            while self._consumer is not None:
-                left = time_left(deadline)
-                if left is None or left <= 0:
+            while self._own_consumer() is not None:
+                left = deadline - time.monotonic()
+                if left <= 0:
                     raise ConsumerBusy(errno.EAGAIN, f"{self.path}: another consumer is open")
                 self._items.wait(min(left, POLL_S))
                 self._check()
@@ -246,8 +248,6 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """
         consumer = self._consumer_ref()
         return None if consumer is None or consumer.closed else consumer
-
-    _consumer = property(_own_consumer)
 
     def _new_tasks(self) -> Tasks:
         # The queue owns this consumer, so the consumer gets a weak proxy to avoid a cycle.
@@ -274,7 +274,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             Poisoned: An earlier commit failed. Close and reopen the queue.
             Closed: The queue is closed.
         """
-        own = self._consumer
+        own = self._own_consumer()
         with self.consumer() if own is None else contextlib.nullcontext(own) as consumer:
             discarded = consumer.discard_until(consumer._end_seq())
             consumer.checkpoint()
@@ -283,13 +283,13 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def qsize(self) -> int:
         """Return the number of ready items, which excludes delayed items and items in flight."""
         with self._state_lock:
-            consumer = self._consumer
+            consumer = self._own_consumer()
             in_flight = len(consumer._in_flight) if consumer else 0
             return max(0, self._depth - in_flight - self._count_delayed())
 
     def _count_delayed(self) -> int:
         """Make the due items ready, and return the number still delayed. The lock is held."""
-        if (due := self._delays.pop_due()) and (consumer := self._consumer):
+        if (due := self._delays.pop_due()) and (consumer := self._own_consumer()):
             consumer._make_ready(due)
         return len(self._delays)
 
@@ -468,8 +468,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             if self._closed:
                 return
             poisoned = self._poison is not None or self._pid != os.getpid()
-            consumers = [each for each in (self._consumer, self._dead_queue._consumer) if each]
-        for consumer in consumers:
+            consumers = self._own_consumer(), self._dead_queue._own_consumer()
+        for consumer in filter(None, consumers):
             consumer.close()
         self._tasks.clear()
         try:

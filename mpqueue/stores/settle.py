@@ -15,7 +15,7 @@ from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, ITEMS, Entry, key_of
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, key_of
 from mpqueue.stores.in_flight import InFlight
 from mpqueue.stores.item import StoreItem
 
@@ -233,7 +233,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
         """
         _checked(item)._rejected = True
-        self._move(item, self.queue, 0, attempts=extension.pack_attempts(item.attempts))
+        self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(item.attempts)})
         with self._lock:
             self.queue._counters["moved_items"] += 1
 
@@ -265,14 +265,14 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
         """Move an item to the dead-letter queue. On failure, the item stays in flight."""
         item._rejected = True
-        more = {
-            "attempts": extension.pack_attempts(item.attempts),
-            "reason": self._stored_reason(reason),
-            "enqueued": extension.pack_time(item._entry.enqueued_at),
+        metadata = {
+            layout.EXT_ATTEMPTS: extension.pack_attempts(item.attempts),
+            layout.EXT_REASON: self._stored_reason(reason),
+            layout.EXT_ENQUEUED: extension.pack_time(item._entry.enqueued_at),
         }
         if failures := self._failures.get(item.seq):
-            more["history"] = extension.pack_history(*failures)
-        self._move(item, self.queue._dead_queue, 0, **more)
+            metadata[layout.EXT_HISTORY] = extension.pack_history(*failures)
+        self._move(item, self.queue._dead_queue, metadata)
         with self._lock:
             self.queue._counters["dead_items"] += 1
 
@@ -282,8 +282,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         """Move the first of `items` back to `queue`, and return the number moved, which is 1."""
         metadata = extension.unpack(items[0]._extension)
         was_parked = metadata.get(layout.EXT_REASON) == PARKED.encode()
-        kept = {"attempts": metadata[layout.EXT_ATTEMPTS]} if was_parked else {}
-        self._move(items[0], queue, timeout, **kept)
+        kept = {layout.EXT_ATTEMPTS: metadata[layout.EXT_ATTEMPTS]} if was_parked else {}
+        self._move(items[0], queue, kept, timeout)
         return 1
 
     def _redrive_skip(self, item: StoreItem[T]) -> None:
@@ -295,14 +295,17 @@ class SettleMixin(InFlight[T], Generic[T]):
         item._settled = True
 
     def _move(
-        self, item: StoreItem[T], to: stores.StoreQueue[Any], timeout: float | None, **more: bytes
+        self,
+        item: StoreItem[T],
+        to: stores.StoreQueue[Any],
+        metadata: dict[int, bytes],
+        timeout: float | None = 0,
     ) -> None:
         """Append an item to the queue `to` and delete the original in the same commit."""
         with self._lock:
             self._require(item)
             self._begin_commit([item.seq])
-        origin = extension.pack_origin(item.id)
-        moved: Entry = entries.moved(item._entry, origin, **more)
+        moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
         within = moved if to is self.queue else None
         try:
             to._put([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)

@@ -10,14 +10,12 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from mpqueue import stores
 from mpqueue._model.options import DURABILITIES
 from mpqueue._model.stats import SYNC_BOUNDS, Stats, from_native
 from mpqueue.stores import entry as entries
-
-if TYPE_CHECKING:
-    from mpqueue.stores.queue import StoreQueue
 
 
 class Counters(defaultdict[str, int]):
@@ -38,12 +36,12 @@ class Counters(defaultdict[str, int]):
         return defaultdict(int, self, flush_histogram=tuple(self._flushes))
 
 
-def stats_of(queue: StoreQueue[Any]) -> Stats:
+def stats_of(queue: stores.StoreQueue[Any]) -> Stats:
     """Return a snapshot of the statistics. This reads the oldest item from the store."""
     oldest = next(entries.scan(queue.store, queue._prefix), None)
     with queue._state_lock:
         now = queue._counters.snapshot()
-        consumer = queue._consumer
+        consumer = queue._own_consumer()
         now.update(
             durability=DURABILITIES.index(queue.durability),
             epoch=queue.epoch,

@@ -164,7 +164,7 @@ def test_delayed_items_count_as_ready_only_when_due(clock: Clock, reader: str) -
             assert (stats.ready_items, stats.delayed_items) == (ready, 4 - ready)
             assert (queue.qsize(), queue.empty()) == (ready, not ready)
             clock.ahead += 100
-        consumer = queue._consumer or stack.enter_context(queue.consumer())
+        consumer = queue._own_consumer() or stack.enter_context(queue.consumer())
         assert [item.seq for item in consumer.drain(ack="on_read")] == [1, 2, 3, 4]
 
 
