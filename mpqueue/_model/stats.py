@@ -319,8 +319,9 @@ NATIVE_NAMES = {
     "weak_liveness": "weak",
     "lock_wait_max_seconds": "lock_wait_max_ns",
     "oldest_ready_age_seconds": "oldest_age_ns",
+    "flush_seconds": "flush_ns",
 }
-"""The name in the C core of each Stats field that has a different one there."""
+"""The name in the C core of each Stats or Member field that has a different one there."""
 
 _MEMBER_SECONDS = ("joined_at", "lock_wait_max_seconds", "flush_seconds")
 

@@ -168,8 +168,10 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
                 problem = "has the wrong magic number"
             elif values["hash"] == xxh64(slot[:-8], 0):
                 check_version(path, values["version"])
-                good.append(values)
-                continue
+                if layout.OPTIONS.unpack(values["options"])["durability"] < len(DURABILITIES):
+                    good.append(values)
+                    continue
+                problem = "has an unknown durability policy"
         text = f"slot {'AB'[index]} {problem}; the other slot is used"
         findings.append(Finding("warning", "meta", offset, -1, text))
     if not ours:
@@ -180,8 +182,6 @@ def read_meta(directory: Path) -> tuple[Meta, list[Finding]]:
             "Run `mpqueue repair` to restore the file"
         )
     best = max(good, key=lambda values: int(values["number"]))
-    if layout.OPTIONS.unpack(best["options"])["durability"] >= len(DURABILITIES):
-        raise FormatError(f"{path}: the durability policy is unknown; use a newer mpqueue")
     return _meta(best), findings
 
 

@@ -26,7 +26,6 @@ class Roll(NamedTuple):
     previous_end: int
     previous_seq: int
     durable_position: int
-    entered_at: int
     detached: int
     trimmed_bytes: int
 

@@ -33,24 +33,8 @@ _CORRUPT = 1
 _KEPT_MAX = 64
 
 _SUMMED = ("full", "waits", "lock_waits", "flushes", "flush_ns", "dropped_items", "duplicate_items")
-_COPIED = (
-    *layout.CONSUMER_COUNTERS,
-    "torn_items",
-    "segments_made",
-    "segments_reused",
-    "segments_removed",
-    "unreclaimed",
-    "takeovers",
-    "cursor_writes",
-    "corrupt_saved",
-    "corrupt_skipped",
-    "recoveries",
-    "recovered_at_most",
-    "sealed",
-    "poison_errno",
-    "fault",
-    "epoch",
-)
+# The fields of `stats.Member`, in order, under the names that they have in the control file.
+_MEMBER_FIELDS = [stats.NATIVE_NAMES.get(name, name) for name in stats.Member.__annotations__]
 
 
 class SegmentState(NamedTuple):
@@ -83,9 +67,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     if control is None:
         return None
     values, tail, consumer = control.values, control.tail, control.consumer
-    totals = {name: value for name, value in control.totals.items() if name != "torn_items"}
-    depth = max(0, tail["items"] - totals["resolved_items"])
-    backlog = max(0, tail["bytes"] - totals["resolved_bytes"])
+    depth = max(0, tail["items"] - control.totals["resolved_items"])
+    backlog = max(0, tail["bytes"] - control.totals["resolved_bytes"])
     member_stats = _member_stats(view, control)
     # Values that the consumer maintains, such as reserved_items, are stale once it has died. Treat
     # them as zero in that case.
@@ -101,8 +84,8 @@ def read_stats(view: Inspection) -> stats.Stats | None:
     live, kept = _files(control)
     capacity = sizing.segment_capacity(values["segment_size"], values["max_segments"])
     numbers: dict[str, Any] = {
-        **totals,
-        **{name: values[name] for name in _COPIED},
+        **control.totals,
+        **values,  # Most counters are used as they are. `torn_items` replaces that of the totals.
         # The meta file has a checksum, unlike the copy of the options in the control file.
         "durability": DURABILITIES.index(view.options["durability"]),
         "enqueued_items": tail["items"],
@@ -206,33 +189,18 @@ def read_members(view: Inspection) -> list[stats.Member]:
 
     The list is empty if the control file is not current.
     """
-    return [
-        stats.member(
-            (
-                entry["incarnation"],
-                entry["pid"],
-                entry["pid_namespace"],
-                entry["command"].partition(b"\0")[0].decode("utf-8", "replace"),
-                entry["role"],
-                view.source.liveness.alive(entry["incarnation"]),
-                bool(entry["weak"]),
-                entry["start_time"],
-                entry["joined_at"],
-                entry["enqueued_items"],
-                entry["enqueued_bytes"],
-                max(0, entry["enqueued_bytes"] - entry["flushed_bytes"]),
-                entry["full"],
-                entry["dropped_items"],
-                entry["waits"],
-                entry["lock_waits"],
-                entry["lock_wait_max_ns"],
-                entry["flushes"],
-                entry["flush_ns"],
+    members = []
+    for entry in member_entries(view.source.control):
+        if entry["role"]:
+            entry.update(
+                command=entry["command"].partition(b"\0")[0].decode("utf-8", "replace"),
+                consumer=entry["role"],
+                alive=view.source.liveness.alive(entry["incarnation"]),
+                weak=bool(entry["weak"]),
+                unsynced_bytes=max(0, entry["enqueued_bytes"] - entry["flushed_bytes"]),
             )
-        )
-        for entry in member_entries(view.source.control)
-        if entry["role"]
-    ]
+            members.append(stats.member([entry[name] for name in _MEMBER_FIELDS]))
+    return members
 
 
 def read_segments(view: Inspection) -> list[SegmentState]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Container, Iterator, Mapping
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -291,14 +292,13 @@ def _missing_segment_for(frame: Frame, absent: Mapping[int, int]) -> int:
     return frame.generation + 1 if at_end else 0
 
 
-def _check_files(inspection: Inspection) -> list[Finding]:
+def _check_files(inspection: Inspection) -> Iterator[Finding]:
     """Report an unusable control file, a failed flush, unknown files and quarantined data."""
-    findings: list[Finding] = []
     meta, control = inspection.meta, inspection.control
     if control is None or not control.current:
         problem = "missing or too short" if control is None else f"not used: {control.reason}"
         text = f"is {problem}; the next open rebuilds it from the other files"
-        findings.append(Finding("note", "control", -1, -1, text))
+        yield Finding("note", "control", -1, -1, text)
     failed = meta.poison_errno
     if inspection.source.control is not None:
         failed = failed or inspection.source.control.values["poison_errno"]
@@ -307,32 +307,22 @@ def _check_files(inspection: Inspection) -> list[Finding]:
             f"the queue is poisoned: a flush failed with {os.strerror(failed)}; check the disk, "
             "close the queue in every process, then open it again to verify the data"
         )
-        findings.append(Finding("error", "meta", -1, -1, text))
+        yield Finding("error", "meta", -1, -1, text)
     for name in sorted(os.listdir(inspection.path)):
         if name in ("corrupt", "dead") or QUEUE_FILE_NAME.fullmatch(name):
             continue
-        findings.append(Finding("note", name, -1, -1, "is not a queue file and is ignored"))
-    saved = _saved(inspection.path / "corrupt")
-    if saved:
-        text = (
-            f"contains {count(saved, 'file')} of quarantined data, which you can delete after "
-            "inspection"
-        )
-        findings.append(Finding("note", "corrupt", -1, -1, text))
-    return findings
+        yield Finding("note", name, -1, -1, "is not a queue file and is ignored")
+    with suppress(OSError):
+        if saved := os.listdir(inspection.path / "corrupt"):
+            files = count(len(saved), "file")
+            text = f"contains {files} of quarantined data, which you can delete after inspection"
+            yield Finding("note", "corrupt", -1, -1, text)
 
 
-def _saved(path: Path) -> int:
-    try:
-        return len(os.listdir(path))
-    except OSError:
-        return 0
-
-
-def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
+def _check_bounds(inspection: Inspection, scan: Scan) -> Iterator[Finding]:
     """Check the deduplication keys, the unscanned segments and the sequence number bounds."""
     meta = inspection.meta
-    findings = check_keys(inspection.path, meta)
+    yield from check_keys(inspection.path, meta)
     scanned = {segment.generation for segment in scan.segments}
     for generation, name in list_segments(inspection.path).items():
         if generation in scanned:
@@ -344,14 +334,14 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
                 text = "is not a regular file; " + (
                     _PREALLOCATED if ahead else "it is treated as missing"
                 )
-                findings.append(Finding("warning", name, -1, -1, text))
+                yield Finding("warning", name, -1, -1, text)
             continue
         if ahead and not segment.exact_size:
             text = "was truncated or overwritten; " + _PREALLOCATED
-            findings.append(Finding("warning", name, -1, -1, text))
+            yield Finding("warning", name, -1, -1, text)
         elif not segment.valid:
             text = "has no valid static header, but contains no unacked items"
-            findings.append(Finding("note", name, -1, -1, text))
+            yield Finding("note", name, -1, -1, text)
         segment.close()
     control = inspection.source.control
     if control is not None and control.tail["next_seq"] > meta.seq_high_water:
@@ -359,11 +349,10 @@ def _check_bounds(inspection: Inspection, scan: Scan) -> list[Finding]:
         high_water_mark = read_meta(inspection.path)[0].seq_high_water
         if control.tail["next_seq"] > high_water_mark:
             text = f"the sequence number high-water mark ({high_water_mark}) is below the tail"
-            findings.append(Finding("error", "meta", -1, control.tail["next_seq"], text))
+            yield Finding("error", "meta", -1, control.tail["next_seq"], text)
     if inspection.acks.window_start > scan.next_seq:
         text = f"the consumer's position is beyond the last item (sequence number {scan.next_seq})"
-        findings.append(Finding("error", "cursor", -1, inspection.acks.window_start, text))
-    return findings
+        yield Finding("error", "cursor", -1, inspection.acks.window_start, text)
 
 
 def _per_segment(scan: Scan, tallies: Mapping[int, Tally], acks: Acks) -> tuple[SegmentCount, ...]:
@@ -430,14 +419,13 @@ def _control_counters(inspection: Inspection) -> dict[str, int]:
     }
 
 
-def _compare(counts: Counts, stated: Mapping[str, int]) -> list[Finding]:
+def _compare(counts: Counts, stated: Mapping[str, int]) -> Iterator[Finding]:
     """Compare the scan with the control file's counters to detect losses the scan missed.
 
-    Return a finding for each difference, or none if the scan has already found lost items.
+    Yield a finding for each difference, or none if the scan has already found lost items.
     """
-    findings: list[Finding] = []
     if counts.lost:
-        return findings
+        return
     for name, value in stated.items():
         counted = getattr(counts, name)
         if counted != value:
@@ -449,5 +437,4 @@ def _compare(counts: Counts, stated: Mapping[str, int]) -> list[Finding]:
                     f": {count(value - counted, 'unacked item', 'are')} missing from the "
                     "segment files"
                 )
-            findings.append(Finding(severity, "control", -1, -1, text))
-    return findings
+            yield Finding(severity, "control", -1, -1, text)
