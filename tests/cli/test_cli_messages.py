@@ -17,6 +17,7 @@ import pytest
 import forked
 import mpqueue
 from conftest import OpenQueue
+from mpqueue._model.options import FIXED
 from mpqueue._util.plural import count
 from mpqueue.cli import SUBCOMMANDS, build_parser, main
 from mpqueue.cli.commands import doctor
@@ -121,7 +122,7 @@ def test_set_lists_the_options_that_can_be_changed(
     q = open_queue()
     now = dict(vars(q.options))
     for name, value in now.items():
-        if name in arguments.FIXED_OPTIONS:
+        if name in FIXED:
             with pytest.raises(ValueError, match="fixed"):
                 q.set_options(**{name: value})
         else:
@@ -129,7 +130,7 @@ def test_set_lists_the_options_that_can_be_changed(
     for arg in ("foo=1", "capacity"):
         assert main(["set", q.path, arg]) == exit_codes.USAGE
         listed = capsys.readouterr().err.rpartition(": ")[2].strip().split(", ")
-        assert sorted(listed) == sorted(set(now) - set(arguments.FIXED_OPTIONS))
+        assert sorted(listed) == sorted(set(now) - set(FIXED))
 
 
 @pytest.mark.parametrize("key_window", [None, 100_000])
