@@ -61,6 +61,7 @@ def filesystem(path: Path) -> str:
         mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     except OSError:
         return "unknown"
+    path = path.resolve()
     device = path.stat().st_dev
     wanted = f"{os.major(device)}:{os.minor(device)}"
     best, kind = -1, "unknown"

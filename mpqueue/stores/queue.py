@@ -13,6 +13,7 @@ import contextlib
 import errno
 import os
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -128,6 +129,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         dead._dedup = DedupWindow(store, None)
         dead.capacity = dead.lease_timeout = dead.max_attempts = None
         dead._encode = dead._decode = None
+        dead.max_item = sys.maxsize  # An item may have been put under a higher limit.
         dead._sealed = False
         dead._start(entries.DEAD_LETTERS)
         self._dead_queue: Any = dead

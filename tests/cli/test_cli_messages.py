@@ -18,6 +18,7 @@ import forked
 import mpqueue
 from conftest import OpenQueue
 from mpqueue._model.options import FIXED
+from mpqueue._util.linux import filesystem
 from mpqueue._util.plural import count
 from mpqueue.cli import SUBCOMMANDS, build_parser, main
 from mpqueue.cli.commands import doctor
@@ -270,3 +271,17 @@ def test_an_option_without_effect_is_refused(tmp_path: Path, args: list[str]) ->
     path = tmp_path / "queue"
     assert main([str(path) if arg == "PATH" else arg for arg in args]) == exit_codes.USAGE
     assert not path.exists()
+
+
+def test_none_on_the_command_line_overrides_the_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MPQUEUE_CAPACITY", "5")
+    assert main(["init", str(tmp_path / "q"), "--capacity", "none"]) == 0
+    with mpqueue.inspect(tmp_path / "q") as view:
+        assert view.options["capacity"] is None
+
+
+def test_the_filesystem_of_a_relative_path_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir("/proc")
+    assert filesystem(Path(".")) == "proc"

@@ -21,6 +21,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action = parser.add_argument(
             "--" + name.replace("_", "-"),
             type=option.parse,
+            default=argparse.SUPPRESS,
             metavar=option.metavar,
             help=f"{option.help} (default: {option.default})",
         )
@@ -34,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
     OptionsMismatch is raised if an existing queue has a different codec, weaker durability or a
     smaller key_window than requested.
     """
-    given = {name: value for name in arguments.OPTIONS if (value := vars(args)[name]) is not None}
+    given = {name: getattr(args, name) for name in arguments.OPTIONS if name in args}
     options = arguments.environment_options() | given
     with key_file.create(args.path, args.key_file, options) as queue:
         output.report(f"{queue.path}: queue {queue.uuid} is ready")

@@ -242,3 +242,13 @@ def test_commits_to_a_deleted_file_are_refused(tmp_path: Path, name: str, files:
             file.unlink(missing_ok=True)
         with pytest.raises(QueueRemoved, match="deleted"):
             store.commit([(b"key", b"")], True)
+
+
+def test_an_item_above_a_lowered_max_item_can_become_a_dead_letter() -> None:
+    store = MemoryStore()
+    with StoreQueue(store) as q:
+        q.put_many([bytes(100), b"next"])
+    with StoreQueue(store, max_item=10, max_attempts=1) as q, q.consumer() as c:
+        c.reserve(0).nack()
+        assert c.take(0).body == b"next"
+        assert [letter.body for letter in q.dead.letters()] == [bytes(100)]
