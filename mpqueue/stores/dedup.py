@@ -8,11 +8,13 @@ Invariants:
 I1  A key is written in the same commit as its item.
 I2  A key is indexed as soon as its put has a sequence number. A concurrent put with the same key
     waits for that commit, and retries if the commit wrote nothing.
+I3  If a commit writes nothing, the committed keys that it evicted return to the index.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from mpqueue._model.extension import KEY_MAX
@@ -46,8 +48,10 @@ class DedupWindow:
     def __init__(self, store: Store, window: int | None) -> None:
         """Load the newest `window` keys and delete the older ones. None disables deduplication."""
         self.window = window
-        self._known: dict[bytes, int] = {}  # Sequence numbers by key hash, oldest first.
+        self._known = OrderedDict[bytes, int]()  # Sequence numbers by key hash, oldest first.
         self._pending: dict[bytes, Put] = {}  # Uncommitted puts by key hash.
+        # The entry of `_known` that each uncommitted key has evicted.
+        self._evicted: dict[bytes, tuple[bytes, int]] = {}
         if window is None:
             return
         old: list[Op] = []
@@ -88,19 +92,27 @@ class DedupWindow:
 
         The operations store the hash, and delete the oldest keys if the window overflows.
         """
+        if self.window is not None and len(self._known) >= self.window:
+            oldest = next(iter(self._known))
+            if oldest not in self._pending:
+                self._evicted[name] = oldest, self._known[oldest]
         self._known[name] = seq
         self._pending[name] = put
         return [(key_of(KEYS, seq), name), *self._trim()]
 
-    def written(self, names: Iterable[bytes], accepted: bool) -> None:
+    def written(self, names: Sequence[bytes], accepted: bool) -> None:
         """Record that the commit of these key hashes has ended. Unless `accepted`, forget them."""
-        for name in names:
+        for name in reversed(names):
             self._pending.pop(name, None)
+            oldest, seq = self._evicted.pop(name, (None, 0))
             if not accepted:
                 self._known.pop(name, None)
+                if oldest is not None and oldest not in self._known:
+                    self._known[oldest] = seq
+                    self._known.move_to_end(oldest, last=False)
 
     def _trim(self) -> list[Op]:
         gone: list[Op] = []
         while self.window is not None and len(self._known) > self.window:
-            gone.append((key_of(KEYS, self._known.pop(next(iter(self._known)))), None))
+            gone.append((key_of(KEYS, self._known.popitem(last=False)[1]), None))
         return gone

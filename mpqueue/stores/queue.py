@@ -427,6 +427,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._set_sealed(False)
 
     def _set_sealed(self, sealed: bool) -> None:
+        if self._prefix != ITEMS:
+            raise ValueError(
+                f"{self.path}: a store's dead-letter queue cannot be sealed or unsealed; call this "
+                "method on the main queue"
+            )
         self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
             self._check(writes=True)
@@ -463,8 +468,14 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """Flush and close the queue, but not its store. This method is idempotent.
 
         A poisoned queue is not flushed. Blocked calls raise `Closed`. Items in flight are
-        redelivered after the queue is reopened.
+        redelivered after the queue is reopened. The dead-letter queue stays open until its main
+        queue is closed.
         """
+        if self._prefix != ITEMS:
+            if consumer := self._own_consumer():
+                consumer.close()
+            self._tasks.clear()
+            return
         self._guard.check(self._state_lock, self._committing)
         with self._state_lock:
             if self._closed:

@@ -252,3 +252,24 @@ def test_an_item_above_a_lowered_max_item_can_become_a_dead_letter() -> None:
         c.reserve(0).nack()
         assert c.take(0).body == b"next"
         assert [letter.body for letter in q.dead.letters()] == [bytes(100)]
+
+
+@pytest.mark.parametrize("failing", ["c", "cd", "cdefg"])
+def test_a_failed_put_leaves_the_deduplication_window_unchanged(failing: str) -> None:
+    with StoreQueue(store := MemoryStore(), key_window=2) as q:
+        seqs = [q.put(b"", key=key) for key in "ab"]
+        full = mock.patch.object(store, "commit", side_effect=NoSpace(errno.ENOSPC, "full"))
+        with full, pytest.raises(NoSpace):
+            q.put_many([b""] * len(failing), keys=list(failing))
+        assert [q.put(b"", key=key) for key in "ab"] == seqs
+        q.put(b"", key="c")
+        assert (q.put(b"", key="b"), len(q)) == (seqs[1], 3)
+
+
+def test_the_dead_letter_queue_cannot_seal_or_close_the_main_queue() -> None:
+    with StoreQueue(MemoryStore()) as q, q.consumer() as consumer:
+        with q.dead.queue as dead, pytest.raises(ValueError, match="main queue"):
+            dead.seal()
+        q.put(b"job")
+        consumer.reserve().dead_letter()
+        assert len(q.dead) == 1
