@@ -119,6 +119,17 @@ def test_page_continues_the_history_of_the_page_it_replaces(tmp_path: Path) -> N
         assert (len(kept), kept[-1].depth, kept[-2]) == (history.SAMPLES_MAX, 3, samples[-1])
 
 
+def test_history_survives_a_report_on_a_queue_that_awaits_recovery(tmp_path: Path) -> None:
+    path, file = tmp_path / "spool", tmp_path / "page.html"
+    with mpqueue.Queue(path) as q:
+        q.put(b"x")
+        uuid = q.uuid
+    assert write_page(path, file).returncode == 0
+    (path / "control").unlink()
+    assert write_page(path, file).returncode == 0
+    assert [sample.depth for sample in history.read(str(file), uuid)] == [1]
+
+
 def test_page_lists_quarantined_files(tmp_path: Path) -> None:
     path, file = tmp_path / "spool", tmp_path / "page.html"
     with mpqueue.Queue(path) as q:

@@ -68,6 +68,7 @@ def _lines(now: sampling.Snapshot, past: Sequence[history.Sample]) -> Iterator[s
     when = output.utc_time(time.time())
     yield f'<p class="dim">mpqueue {html.escape(str(mpqueue.__version__))}, {when}</p>'
     if now.stats is None:
+        yield f"<p hidden {history.attribute(now.uuid, past)}></p>"
         reason = now.error or sampling.NOT_LIVE
         yield f'<p class="bad">{html.escape(output.printable(reason))}</p></body></html>'
         return
