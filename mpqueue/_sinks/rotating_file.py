@@ -240,6 +240,13 @@ class RotatingFile:
             return True
         return os.pread(fd, len(slot), offset) != slot
 
+    def was_deleted(self) -> bool:
+        """Return whether the open file has entries, and was deleted without a visible copy."""
+        if self._lost or not self._size or os.fstat(self._fd).st_nlink:
+            return False
+        successor = descriptors.stat_first(self.path)  # _follow() checks a file that has data.
+        return not (successor and successor.st_size) and not self._has_complete_copy()
+
     def _require_checkpoint(self) -> None:
         if self.stale:
             text = "another program has replaced or deleted the offset file"

@@ -49,7 +49,7 @@ class Command:
         program = self._command.split()[0]
         self.name = "exec " + (program if re.fullmatch(r"[\w./+-]+", program) else "sh")
         self.address = url
-        self._timeout_s = options.timeout_s
+        self.write_timeout = options.timeout_s
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
@@ -111,7 +111,7 @@ class Command:
         self, reaper: ProcessReaper, source: FileIO, pipe: FileIO, data: bytes
     ) -> tuple[int, int]:
         """Return the command's exit status and the number of bytes that were never written."""
-        deadline, rest = time.monotonic() + self._timeout_s, memoryview(data)
+        deadline, rest = time.monotonic() + self.write_timeout, memoryview(data)
         os.set_blocking(pipe.fileno(), False)
         writable = select.poll()
         writable.register(pipe, select.POLLOUT)

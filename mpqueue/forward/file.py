@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -50,6 +51,7 @@ class LinesFile:
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
+        self._reported_at: Offset | None = None  # The offset at the last warning of a deletion.
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
         self._acked: Callable[[], str | None]
@@ -121,10 +123,22 @@ class LinesFile:
             )
         return choice == "resend"
 
+    def _report_deletion(self, file: RotatingFile) -> None:
+        """Warn if the file was deleted. Its lines may have been read, so they are not resent."""
+        with suppress(OSError):
+            if file.position != self._reported_at and file.was_deleted():
+                self._reported_at = file.position
+                self._warn(
+                    f"{self.name}: the file was deleted and no readable copy is next to it, so any "
+                    "lines that were not read or saved elsewhere are lost; rotate the file by "
+                    "renaming it, and delete only rotated files"
+                )
+
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         if self._file is None:
             return None
+        self._report_deletion(self._file)
         try:
             self._file.refresh()
         except OSError as error:
@@ -137,6 +151,7 @@ class LinesFile:
             if self._file is None and self._has_checkpoint():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
             file = self._file or self._open_file()
+            self._report_deletion(file)
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )
@@ -148,6 +163,7 @@ class LinesFile:
     def close(self) -> None:
         """Implement `Sink.close`."""
         if self._file is not None:
+            self._report_deletion(self._file)
             self._file.close()
             self._file = None
 

@@ -35,6 +35,7 @@ from mpqueue._util.backoff import Backoff
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, MpqueueError, Sealed
 from mpqueue.forward.feed import Batch, Feed
+from mpqueue.forward.pacer import Pacer
 from mpqueue.forward.reconcile import Reconciler
 from mpqueue.forward.record import Record, Records
 from mpqueue.forward.sink import (
@@ -157,6 +158,8 @@ class Forwarder:
             )
         self._queue = queue
         self._sink = sink
+        self._pacer = Pacer(sink)
+        self._heartbeat: Callable[[], object] = lambda: None
         self._name = name
         self._batch = batch
         self._batch_bytes = batch_bytes
@@ -165,6 +168,7 @@ class Forwarder:
         self._wait = wait
         self._strict = strict
         self._acked = acked
+        self._acked_applied = False
         self._trust_backup = trust_backup
         self._warn = on_warning or (lambda text: log.warn("%s", text))
         self._offsets = Offsets(queue)
@@ -204,6 +208,7 @@ class Forwarder:
                 to move a delayed item that is due or to dead-letter a rejected item.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
+        self._heartbeat = heartbeat
         with self._queue.consumer(wait=self._wait) as consumer:
             file = self._open_state()
             ledger = file.ledger
@@ -231,7 +236,7 @@ class Forwarder:
                     )
                 try:
                     with closing(self._sink):
-                        self._forward(feed, file, once, heartbeat, interval)
+                        self._forward(feed, file, once, interval)
                 except self._reported_after:
                     if self._connected:
                         # The interrupt may have left the state in memory half updated.
@@ -330,16 +335,10 @@ class Forwarder:
 
     def _report_choice(self, problem: str) -> None:
         if self._acked is not None:
+            self._acked_applied = True
             self._warn(f"{self._sink.name}: --acked {self._acked} applies because {problem}")
 
-    def _forward(
-        self,
-        feed: Feed,
-        file: StateFile,
-        once: bool,
-        heartbeat: Callable[[], object],
-        interval: float,
-    ) -> None:
+    def _forward(self, feed: Feed, file: StateFile, once: bool, interval: float) -> None:
         reconciler = self._reconciler(file)
         while True:
             try:
@@ -348,7 +347,7 @@ class Forwarder:
                     feed.sequencer.resume_after(offset_of(file.ledger.sink))
                     recent_until = time.monotonic() + _IDLE_CHECK_S
                     with suppress(Sealed):
-                        self._pump(feed, reconciler, once, heartbeat, interval)
+                        self._pump(feed, reconciler, once, interval)
                         if time.monotonic() < recent_until:  # Reconnecting slows a short run.
                             with suppress(SinkUnavailable):
                                 reconciler.verify()
@@ -364,24 +363,17 @@ class Forwarder:
                 feed.release()
                 self._sink.close()
                 self._pause(error)
-                heartbeat()
+                self._heartbeat()
         if self.resent > resent:  # Do not retry, because the sink may lose the records every time.
             with reconciler.remembering_discards():
                 reconciler.verify()
 
-    def _pump(
-        self,
-        feed: Feed,
-        reconciler: Reconciler,
-        once: bool,
-        heartbeat: Callable[[], object],
-        interval: float,
-    ) -> None:
+    def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:
         timeout = 0 if once else min(interval, _IDLE_CHECK_S)
         checked_at, busy_check_s, wait = time.monotonic(), _BUSY_CHECK_S, timeout
         took = 0.0
         while True:
-            heartbeat()
+            self._heartbeat()
             try:
                 batch = feed.take(0 if once else self._linger, wait)
             except Corrupt as error:  # The consumer has skipped the corrupt data.
@@ -461,9 +453,11 @@ class Forwarder:
 
         The result is 0 if the sink rejected the first record permanently.
         """
+        if self._pacer.is_limiting:  # The whole batch can take much longer than the timeout.
+            self._heartbeat()
         reconciler.offer(records)
         try:
-            accepted = self._sink.write(records)
+            accepted = self._pacer.write(records)
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no records")
         except RecordRefused as error:
@@ -488,6 +482,11 @@ class Forwarder:
         try:
             reconciler.connect()
             self._connected = True
+            if self._acked is not None and not self._acked_applied:
+                self._warn(
+                    f"{self._sink.name}: --acked {self._acked} has no effect, because it applies "
+                    "only if the forwarder would otherwise stop and ask for it"
+                )
             self._reached, self._acked = True, None  # A later doubt needs a new choice.
             if not self._writes_failing:
                 self._note_success()

@@ -63,6 +63,7 @@ from mpqueue.forward.nats_retention import (
     stores_subject,
 )
 from mpqueue.forward.nats_servers import Servers, find_unreadable
+from mpqueue.forward.nats_timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
@@ -116,6 +117,7 @@ class NatsSubject:
             for parts in listed
         ]
         self._options = options
+        self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread | None = None
         self._client: Any = None
@@ -170,7 +172,8 @@ class NatsSubject:
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
-        return self._run(self._publish(batch[: GAP_SEARCH_LIMIT // 2]), self._options.timeout_s)
+        work = self._publish(batch[: GAP_SEARCH_LIMIT // 2])
+        return self._run(unless_stalled(self._client, work, self.write_timeout))
 
     def close(self) -> None:
         """Implement `Sink.close`."""
@@ -182,10 +185,10 @@ class NatsSubject:
         self._thread = None
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
-            return future.result(timeout_s)
+            return future.result()
         except CancelledError:
             raise sink_error(OSError("the connection was closed"), self._failures) from None
         except (errors.Error, OSError) as error:
@@ -640,7 +643,8 @@ class NatsSubject:
 
     async def _message(self, **which: Any) -> Any:
         try:
-            return await self._js.get_msg(self._stream, **which)
+            work = self._client.jsm(timeout=None).get_msg(self._stream, **which)
+            return await unless_stalled(self._client, work, self._options.timeout_s)
         except js_errors.NotFoundError:
             return None
 

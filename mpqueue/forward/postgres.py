@@ -229,6 +229,7 @@ class PostgresTables:
                 f"target_session_attrs={self._wanted} can select a standby; remove it from the URL"
             )
         self._options = options
+        self.write_timeout = options.timeout_s
         self._hosts = Hosts(url, options.timeout_s)
         self._session: Any = None
         self._watchdog: Watchdog
@@ -406,7 +407,7 @@ class PostgresTables:
         with self._errors():
             while True:
                 try:
-                    with self._watchdog.limit():
+                    with self._watchdog.limit(self.write_timeout):
                         self._copy(batch, stored or set())
                     return len(batch)
                 except psycopg.Error as error:
@@ -512,7 +513,7 @@ class PostgresTables:
         Such rows can exist after mpq_source was edited. Raise SinkRefused if a row has the offset
         of a record in the batch, but a different body or enqueue time.
         """
-        with self._watchdog.limit():
+        with self._watchdog.limit(self.write_timeout):
             rows = self._session.execute(
                 "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
                 "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)",
@@ -576,6 +577,15 @@ def _parse(url: str) -> dict[str, Any]:
         numeric = key.startswith(("port", "keepalives", "tcp_user_timeout"))
         if numeric and not re.fullmatch("[0-9,]*", str(value)):
             raise ValueError(f"the URL's {key} must be a number")
+        # Messages of this sink, libpq and the server can quote the values of the other options.
+        hidden = key.endswith(("password", "options", "application_name"))
+        if not (hidden or key.startswith("oauth")) and re.search(
+            r"://|^[^/]*:.*@|password\s*=", str(value)
+        ):
+            raise ValueError(
+                f"the URL's {key} looks like a connection string; use a single URL of the form "
+                "postgresql://USER:PASSWORD@HOST/DATABASE"
+            )
     # libpq validates values only when it connects, so try a socket path that cannot exist.
     nowhere = make_conninfo(url, host=_NOWHERE, hostaddr="", port=1)
     trial = pq.PGconn.connect_start(nowhere.encode())

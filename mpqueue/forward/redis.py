@@ -22,9 +22,16 @@ from typing import Any
 from redis import exceptions as errors
 
 from mpqueue._model.offset import Offset
+from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.sink import RecordRefused, SinkChanged, SinkOptions, SinkRefused
+from mpqueue.forward.sink import (
+    RecordRefused,
+    SinkChanged,
+    SinkOptions,
+    SinkRefused,
+    SinkUnavailable,
+)
 
 _OVERHEAD = 1 << 16
 _NO_ID = b"0-0"
@@ -66,10 +73,12 @@ class RedisStream:
         self.name = self._primary.name
         self.prefetch: Callable[[], None] = lambda: None
         self._options = options
+        self.write_timeout = self._primary.timeout_s
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of _ADD.
         self.unverified: list[str] = []
         self._warned = False
+        self._reported_unread = 0
         self._key = ""
         self._last_id = _NO_ID
         self._body_max = 0
@@ -95,6 +104,7 @@ class RedisStream:
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
+            self._report_unread(found)
         except FAILURES as error:
             if "no such key" in str(error).lower():
                 self._last_id = _NO_ID
@@ -122,9 +132,12 @@ class RedisStream:
         start += [_STRING % (len(word), word) for word in words]
         connection = self._client.connection
         try:
-            connection.send_packed_command([b"".join(start + entries)])
-            self.prefetch()
-            accepted = int(connection.read_response())
+            with _timeout(connection, self.write_timeout):
+                connection.send_packed_command([b"".join(start + entries)])
+                self.prefetch()
+                accepted = int(connection.read_response())
+        except errors.TimeoutError:
+            raise SinkUnavailable("the server did not respond within --timeout") from None
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise SinkChanged(str(error)) from None
@@ -156,6 +169,34 @@ class RedisStream:
             raise SinkRefused(
                 f"the stream has a time to live, so Redis will delete it; run PERSIST {self._key}, "
                 "or pass --allow-weak"
+            )
+
+    def _report_unread(self, stream: dict[str, Any]) -> None:
+        """Warn if the stream has consumer groups, and entries that none has read were removed.
+
+        This is not counted as a loss, because the groups may be abandoned, and readers that use
+        XREAD leave no trace. The groups are read after `stream`, so a race only lowers the count.
+        """
+        removed = stream.get("entries-added", 0) - stream["length"]  # Redis 7 added the counter.
+        if removed <= 0 or not stream["groups"]:
+            return
+        try:
+            groups = self._client.xinfo_groups(self._key)
+        except errors.NoPermissionError:
+            self.unverified.append(
+                "whether removed entries were read, because XINFO GROUPS is not permitted"
+            )
+            return
+        unread = min((_count_unread(stream, group, removed) for group in groups), default=0)
+        if unread <= 0:
+            return
+        self.unverified.append("whether removed entries were read, because no group has read them")
+        if unread >= 2 * self._reported_unread:  # An abandoned group must not flood the log.
+            self._reported_unread = unread
+            self._options.on_warning(
+                f"{self.name}: {count(unread, 'item', 'were')} removed from {self._key} without "
+                "being read by any consumer group, and will not be resent; trim with XTRIM MINID "
+                "instead of MAXLEN, or remove unused groups with XGROUP DESTROY"
             )
 
     def _check_role(self, info: dict[str, Any]) -> None:
@@ -234,6 +275,33 @@ def _if_permitted() -> Iterator[None]:
     except errors.ResponseError as error:
         if str(error).startswith("BUSY"):
             raise
+
+
+@contextmanager
+def _timeout(connection: Any, seconds: float) -> Iterator[None]:
+    """Change the timeout of an open connection, for which the client has no public method."""
+    sock = connection._sock
+    if sock is None or seconds == connection.socket_timeout:
+        yield
+        return
+    sock.settimeout(seconds)
+    try:
+        yield
+    finally:
+        with suppress(OSError):  # The client closes the socket after an error.
+            sock.settimeout(connection.socket_timeout)
+
+
+def _count_unread(stream: dict[str, Any], group: dict[str, Any], removed: int) -> int:
+    """Return how many removed entries follow the group's position, or at most 0 if unknown."""
+    delivered = _offset(group["last-delivered-id"])
+    if delivered is None:
+        return removed
+    # The group's counter is unreliable once the group has moved past the removed entries.
+    first = _offset(stream["recorded-first-entry-id"] if stream["length"] else _last_id(stream))
+    if first is None or delivered >= first or group.get("entries-read") is None:
+        return 0
+    return removed - int(group["entries-read"])
 
 
 def _last_id(stream: dict[str, Any]) -> bytes:

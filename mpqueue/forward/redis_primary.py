@@ -117,7 +117,8 @@ class Primary:
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
-        self._sentinels = Peers(self._ask_sentinel, self._settings["socket_timeout"])
+        self.timeout_s: float = self._settings["socket_timeout"]  # The URL can override it.
+        self._sentinels = Peers(self._ask_sentinel, self.timeout_s)
         self.unverified: list[str] = []  # Describes the sentinels that did not answer.
 
     def connect(self, key: str) -> Any:

@@ -88,7 +88,7 @@ class RecordRefused(SinkError):
 class Sink(Protocol):
     """A destination for records. Its methods are called from one thread and raise `SinkError`.
 
-    A sink may define four optional attributes: `address`, `prefetch`, `receipt` and `unverified`.
+    A sink may define the following optional attributes.
 
     `address` identifies the destination if `name` omits a part that distinguishes it from others.
     It may contain secrets, because it is never shown and only its hash is saved.
@@ -102,6 +102,9 @@ class Sink(Protocol):
 
     `unverified` is a sequence of phrases that describe what `open()` could not check, such as
     "when the server syncs to disk". `mpqueue forward --check` reports each of them as unknown.
+
+    `write_timeout` is the number of seconds that `write()` waits. The sink initializes it, and the
+    forwarder increases it temporarily if a single large record has timed out.
     """
 
     name: str

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 from mpqueue.forward.sink import SinkError, SinkRefused, SinkUnavailable
 
@@ -34,6 +34,14 @@ def check(url: str) -> None:
         "%(?![0-9a-fA-F]{2})", url
     ):
         raise ValueError(_QUOTE)
+    try:
+        # The path of a Unix socket can have any encoding.
+        unquote(secret if url.startswith("redis+unix:") else url, errors="strict").encode()
+    except UnicodeError:
+        raise ValueError(
+            "the URL is not valid UTF-8 after percent-decoding; write a literal % as %25, and "
+            "encode other characters as UTF-8"
+        ) from None
     place = re.split("[/?]", rest[len(secret + at) :])[0]
     if "=" in rest[len(secret + at) :].partition("?")[0]:
         raise ValueError("the URL's options must follow a ?; elsewhere, write = as %3D")

@@ -83,7 +83,7 @@ def test_message_dropped_from_the_middle_of_a_batch_is_resent(
         return int(await publish(batch))
 
     sink._publish = drop_one  # type: ignore[attr-defined]
-    sink._options = sink._options._replace(timeout_s=0.5)  # type: ignore[attr-defined]
+    sink.write_timeout = 0.5  # type: ignore[attr-defined]
     with pytest.raises(SinkUnavailable):
         Forwarder(q, sink, retry_timeout=0, on_warning=lambda text: None).run(once=True)
     warnings: list[str] = []

@@ -1,0 +1,92 @@
+"""Size each write so that it completes in time, even if the link or the sink is slow.
+
+Repeating a write that timed out would fail in the same way forever. The next write is therefore
+smaller. A single record cannot be divided, so a large one gets a longer timeout instead.
+
+A timeout is recognized by its duration and not by its error, because it can also come from a proxy,
+a server setting or an `exec:` command.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
+from itertools import accumulate
+from time import monotonic
+
+from mpqueue.forward.record import Record
+from mpqueue.forward.sink import Sink, SinkUnavailable
+
+_SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
+_STEP = 4  # The factor by which a timeout reduces the size or extends the time.
+_MIN_GROWTH = 1.01  # Writes must also regrow if their duration does not depend on their size.
+_MIN_BYTES_PER_S = 1000  # This bounds the extended timeout, so that a stall is still detected.
+_RECORD_OVERHEAD = 100
+
+
+class Pacer:
+    """Write to a sink. Batches are passed on unchanged until a write times out."""
+
+    def __init__(self, sink: Sink) -> None:
+        self._sink = sink
+        self._timeout_s: float = getattr(sink, "write_timeout", math.inf)
+        self._limit = math.inf  # The maximum size of a write, in bytes.
+        self._failed_size = 0  # The limit is removed when it has regrown to this size.
+        self._target_s = 0.0  # Writes grow quickly until they take this long.
+        self._extended_s = 0.0  # The timeout for a single large record.
+
+    @property
+    def is_limiting(self) -> bool:
+        """Whether a batch may be divided into several writes."""
+        return self._limit < math.inf
+
+    def write(self, records: Sequence[Record]) -> int:
+        """Call `Sink.write` with one or more leading records, and return its result."""
+        timeout_s = self._timeout_s
+        if self.is_limiting:
+            sizes = list(accumulate(map(_size, records)))
+            records = records[: bisect_right(sizes, self._limit) or 1]
+            if len(records) == 1:
+                timeout_s = max(timeout_s, min(self._extended_s, sizes[0] / _MIN_BYTES_PER_S))
+        self._set_timeout(timeout_s)
+        began = monotonic()
+        try:
+            accepted = self._sink.write(records)
+        except SinkUnavailable as error:
+            took = monotonic() - began
+            if took >= min(_SLOW_S, timeout_s):
+                self._shrink(sum(map(_size, records)), took)
+            if took >= timeout_s:
+                remedy = "increase --timeout"
+                if len(records) == 1:
+                    self._extended_s = _STEP * timeout_s
+                else:
+                    remedy += " or reduce --batch"
+                error.args = (f"{error}; if the link or the sink is slow, {remedy}",)
+            raise
+        finally:
+            self._set_timeout(self._timeout_s)
+        if self.is_limiting:
+            self._grow(sum(map(_size, records[:accepted])), monotonic() - began)
+        return accepted
+
+    def _set_timeout(self, seconds: float) -> None:
+        if hasattr(self._sink, "write_timeout"):
+            self._sink.write_timeout = seconds
+
+    def _shrink(self, size: int, took: float) -> None:
+        self._limit = min(self._limit, size / _STEP)
+        self._failed_size = max(self._failed_size, size)
+        self._target_s = min(took, self._timeout_s) / 2
+
+    def _grow(self, size: int, took: float) -> None:
+        factor = self._target_s / max(took, self._target_s / 2)  # The size at most doubles.
+        self._limit = max(self._limit * _MIN_GROWTH, size * factor)
+        if self._limit >= self._failed_size:
+            self._limit, self._failed_size, self._extended_s = math.inf, 0, 0.0
+
+
+def _size(record: Record) -> int:
+    headers = sum(len(name) + len(value) for name, value in record.headers.items())
+    return _RECORD_OVERHEAD + len(record.body) + headers

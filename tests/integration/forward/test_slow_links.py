@@ -1,0 +1,118 @@
+"""Forwarding makes progress if a batch or a single item cannot be sent within the timeout."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from brokers import Broker, Proxy
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, broker, forward_once
+from mpqueue.forward import Forwarder, Record, SinkUnavailable, pacer
+from test_forwarder import MemorySink, no_backoff, run
+
+__all__ = ["broker", "forward_once", "no_backoff"]  # fixtures
+
+pytestmark = pytest.mark.usefixtures("no_backoff")
+
+
+class SlowSink(MemorySink):
+    """A sink behind a slow link, with a simulated clock."""
+
+    write_timeout = 10.0
+    proxy_timeout = 1e9
+    bytes_per_s = 10_000.0
+    now = allowed = 0.0
+    timeouts = writes = 0
+
+    def write(self, batch: Sequence[Record]) -> int:
+        needed = sum(len(record.body) for record in batch) / self.bytes_per_s
+        allowed = self.allowed = min(self.write_timeout, self.proxy_timeout)
+        self.now += min(needed, allowed + 0.01)
+        if needed > allowed:
+            self.timeouts += 1
+            if self.timeouts == 10:
+                raise RuntimeError("no progress")
+            raise SinkUnavailable("timed out")
+        self.writes += 1
+        return super().write(batch)
+
+
+@pytest.fixture
+def sink(monkeypatch: pytest.MonkeyPatch) -> SlowSink:
+    slow = SlowSink()
+    monkeypatch.setattr(pacer, "monotonic", lambda: slow.now)
+    return slow
+
+
+@pytest.mark.parametrize("sizes", [[700] * 600, [1, 200_000, 1, 200_000]], ids=["many", "large"])
+def test_items_are_sent_and_resent(open_queue: OpenQueue, sink: SlowSink, sizes: list[int]) -> None:
+    q, values = open_queue(), [b"%*d" % (size, n) for n, size in enumerate([*sizes, 1])]
+    q.put_many(values)
+    assert run(q, sink).sent == len(values)
+    sink.records, sink.timeouts = [], 0
+    assert run(q, sink).resent == len(values)
+    assert sink.bodies() == values
+    assert sink.write_timeout == sink.allowed == 10
+
+
+def test_writes_adapt_to_the_timeout_of_a_proxy_and_regrow(
+    open_queue: OpenQueue, sink: SlowSink
+) -> None:
+    q, beats = open_queue(), set()
+    forwarder = Forwarder(q, sink, on_warning=lambda text: None)
+    sink.proxy_timeout = 3
+    for sink.bytes_per_s in (1e4, 1e9, 1e9, 1e9):
+        sink.writes = 0
+        q.put_many([bytes(900)] * 512)
+        forwarder.run(once=True, heartbeat=lambda: beats.add(sink.writes))
+        assert beats >= set(range(sink.writes))
+    assert (sink.timeouts, sink.writes) == (3, 1)
+
+
+def test_timeout_is_not_extended_for_a_small_item(open_queue: OpenQueue, sink: SlowSink) -> None:
+    q, sink.bytes_per_s = open_queue(), 1e-9
+    q.put(b"x")
+    with pytest.raises(RuntimeError, match="no progress"):
+        run(q, sink)
+    assert sink.write_timeout == sink.allowed == 10
+
+
+class SlowSocket(socket.socket):
+    """A socket that transfers 1 MB per second in each direction."""
+
+    def sendall(self, data: Any, flags: int = 0) -> None:
+        time.sleep(len(data) / 1e6)
+        super().sendall(data, flags)
+
+    def recv(self, size: int, flags: int = 0) -> bytes:
+        data = super().recv(size, flags)
+        time.sleep(len(data) / 1e6)
+        return data
+
+
+def test_large_item_reaches_a_broker(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, values = open_queue(), [b"first", bytes(500_000), b"last"]
+    q.put_many(values)
+    with closing(Proxy(lambda: SlowSocket(fileno=broker.upstream()().detach()))) as proxy:
+        url = broker.proxy_url(proxy.port)
+        text = forward_once(url, "--create", "--timeout=250ms", "--retry-timeout=60s")
+    assert "did not respond within --timeout; if the link or the sink is slow, increase" in text
+    assert "terminated abnormally" not in text
+    assert bodies(broker, q) == values
+
+
+def test_large_item_reaches_a_slow_command(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    open_queue().put(b"x" * 100_000)
+    url = f"exec:sleep 0.1; cat >{tmp_path}/out"
+    assert "1 sent" in forward_once(url, "--timeout=50ms", "--retry-timeout=60s")
