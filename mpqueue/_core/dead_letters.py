@@ -27,6 +27,7 @@ from typing_extensions import TypeVar
 
 import mpqueue
 from mpqueue._model import extension, layout
+from mpqueue._model.content import checksum
 from mpqueue._native import Item
 from mpqueue._util import log, progress
 from mpqueue._util.plural import count
@@ -362,21 +363,25 @@ class DeadLetters(Generic[T]):
 
 
 class _RedriveTarget:
-    """The queue to which dead letters are moved back, and the IDs selected for it so far."""
+    """The queue to which dead letters are moved back, and the items selected for it so far."""
 
     def __init__(self, queue: mpqueue.Queue[Any], timeout: float | None) -> None:
         self.queue = queue
         self.timeout = timeout
-        self._seen: dict[str, int] = {}  # One bitmap for each block of 1,024 consecutive IDs.
+        # To save memory, 100 consecutive IDs share one entry. For each item, it has the last two
+        # characters of the ID and the checksum.
+        self._seen: dict[str, bytes] = {}
 
-    def is_first(self, name: str) -> bool:
-        """Record an item ID, and return whether this is its first occurrence."""
-        epoch, _, seq = name.rpartition(":")
-        page, bit = divmod(int(seq), 1024)
-        key = f"{epoch}:{page}"
-        seen = self._seen.get(key, 0)
-        self._seen[key] = seen | 1 << bit
-        return not seen >> bit & 1
+    def is_first(self, item: Item[Any]) -> bool:
+        """Record an item, and return whether it is the first with its ID, body and headers.
+
+        The ID alone is not enough, because a queue that is restored from older files reuses IDs.
+        """
+        block, rest = item.id[:-2], item.id[-2:]
+        mark = rest.encode() + bytes.fromhex(checksum(item.body, item.headers))
+        seen = self._seen.get(block, b"")
+        self._seen[block] = seen + mark
+        return mark not in seen
 
 
 class _Pass:
@@ -393,7 +398,7 @@ class _Pass:
         self._consumer = consumer
         self._target = target
         self._selected: list[Item[Any]] = []
-        # Dead letters with the same ID as an earlier one in this pass. They are acked without being
+        # Dead letters that duplicate an earlier one in this pass. They are acked without being
         # moved, once the earlier one has been redriven.
         self._duplicates: list[Item[Any]] = []
 
@@ -428,7 +433,7 @@ class _Pass:
         self._settle()
 
     def _take(self, item: Item[Any]) -> None:
-        first = self._target is None or self._target.is_first(item.id)
+        first = self._target is None or self._target.is_first(item)
         (self._selected if first else self._duplicates).append(item)
 
     def _settle(self) -> None:

@@ -97,7 +97,7 @@ def test_json_lines_round_trip_with_headers_and_raw_bytes(run: Run, path: str) -
     first, second = map(json.loads, run("get", path, "--jsonl", "-n", "2").stdout.splitlines())
     assert (first["body"], first["headers"]) == ("one", {"from": "test", "k": "v=w"})
     assert second["body_base64"] == "/woA"
-    assert set(first) == {"seq", "id", "enqueued_at", "attempts", "headers", "body"}
+    assert set(first) == {"seq", "id", "enqueued_at", "attempts", "headers", "body", "checksum"}
     lines = b"".join(json.dumps(value).encode() + b"\n" for value in (first, second))
     run("put", path, "--jsonl", stdin=lines)
     assert bodies(path) == [b"one", b"\xff\n\0"]

@@ -265,6 +265,6 @@ def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(
     values += ["/w", "/w=", "/x==", "=", "====", "AAAA=", "AAAA====", "AA==AA==", "AAA\n", "_-A="]
     values += [0, 2, 10**19, "k" * 1025, {"a": "b" * framing.HEADERS_MAX}, {"a": "\ud800"}]
     general = functools.partial(framing.parse_json_line, export_format._from_json)
-    fields = [*line, "body", "body_base64", "codec", "key", "key_base64", "other"]
+    fields = [*line, "body", "body_base64", "codec", "key", "key_base64", "checksum", "other"]
     for changed in (line | body | {field: value} for field in fields for value in values + ids):
         assert outcome(export_format._from_line, changed) == outcome(general, changed), changed

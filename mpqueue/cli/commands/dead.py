@@ -12,6 +12,7 @@ from typing import Any
 
 import mpqueue
 from mpqueue._core.dead_letters import DeadLetter, letters_of
+from mpqueue._model.content import checksum
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue._util.plural import count
@@ -136,7 +137,8 @@ def _print_selected(args: argparse.Namespace) -> int:
                 continue
             shown = dataclasses.replace(letter, body=body)
             if args.json:
-                print(json.dumps(_as_json(shown) | marker))
+                fields = _as_json(shown) | {"checksum": checksum(body, shown.headers)}
+                print(json.dumps(fields | marker))
             else:
                 show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import argparse
 import gc
+import hashlib
 import itertools
 import re
 import sys
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
-import msgspec
-
 import mpqueue
 from mpqueue._core.stall import Stall
-from mpqueue._native import xxh64
+from mpqueue._model import extension
+from mpqueue._model.content import checksum
 from mpqueue._util import progress
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import export_format, framing, other_queues
@@ -152,18 +152,12 @@ def _max_item(path: str) -> int:
         return int(view.meta.options["max_item"])
 
 
-def _identity(
-    id: str, enqueued_at: float, body: bytes, headers: Mapping[str, str] | None, location: str = ""
-) -> bytes:
-    """Return a deduplication key made of an exported item's ID, location, enqueue time and content.
+def _identity(id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
+    """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
 
-    The ID alone is not enough. A queue that was restored to an earlier state reuses IDs, and the
-    enqueue time tells such items apart. A program that edits the export may turn one item into
-    several with the same ID, and the hash of the body and headers tells those apart.
+    The ID alone is not enough, because a queue that was restored to an earlier state reuses IDs.
     """
-    if headers:
-        body += msgspec.json.encode(headers, order="sorted")
-    return f"{id}@{location}/{int(enqueued_at * 1000)}/{xxh64(body)}".encode()
+    return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}".encode()
 
 
 class _Importer:
@@ -274,11 +268,12 @@ class _Importer:
         claim, own, window = self._queue._claim, self._uuids, self._window
         codecs = (self._codec, None)
         for entry in entries:
-            body, headers, key, _, metadata, codec, location, _, id = entry
-            if key or location or not id or id[:32] in own or codec not in codecs:
+            body, headers, key, _, metadata, codec, location, _, id, content = entry
+            edited = content != checksum(body, headers)
+            if edited or key or location or not id or id[:32] in own or codec not in codecs:
                 yield entry
                 continue
-            identity = _identity(id, metadata.enqueued_at / 1e9 if metadata else 0, body, headers)
+            identity = _identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -325,22 +320,37 @@ class _Importer:
 
     def _put_one(self, entry: framing.Entry) -> bytes | None:
         """Put the item unless it is a duplicate. Return the deduplication key used, or None."""
-        body, entry = entry.body, self._encrypted(entry)
+        content, entry = checksum(entry.body, entry.headers), self._encrypted(entry)
         if entry.metadata is None or not entry.id:
             key = entry.key if self._window else None
             self._claim(entry, key)
             return key
-        identity = _identity(
-            entry.id, entry.metadata.enqueued_at / 1e9, body, entry.headers, entry.location
-        )
+        metadata, own = entry.metadata, entry.id.startswith(self._uuids)
+        if content != entry.checksum:
+            self._warn("some items get new ids, because they were edited or have no checksum")
+            id = self._new_id(entry.id, content)
+            metadata = metadata._replace(origin=extension.pack_origin(id))
+            entry = entry._replace(id=id, metadata=metadata)
+        identity = _identity(entry.id, metadata.enqueued_at / 1e9, content, entry.location)
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
-        if entry.location or entry.id.startswith(self._uuids):
+        if entry.location or own:
             # The item may have passed through this queue before, in which case the queue may still
             # remember its deduplication key. Add a prefix to the key, so that the item is not
             # mistaken for a duplicate.
             return self._put_qualified(entry, entry.key, identity)
         return self._put_keyed(entry, entry.key, identity)
+
+    def _new_id(self, id: str, content: str) -> str:
+        """Return the ID for an edited item, which must not pass for a duplicate of the original.
+
+        The ID is derived from the checksum, so a repeated import produces the same one. IDs are
+        stored unencrypted, so in an encrypted queue it also depends on the encryption key.
+        """
+        source = f"{id}/{content}".encode()
+        if self._queue._cipher is not None:
+            source = self._queue._cipher.encrypt_key(source)
+        return hashlib.sha256(source).hexdigest()[:32] + id[32:]
 
     def _put_qualified(self, entry: framing.Entry, key: bytes, identity: bytes) -> bytes | None:
         """Put the item with `identity` prefixed to its deduplication key, and return the key used.
@@ -377,7 +387,9 @@ class _Importer:
             self.flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    _identity(each.id, enqueued_at, self._plaintext(each.body), each.headers)
+                    _identity(
+                        each.id, enqueued_at, checksum(self._plaintext(each.body), each.headers)
+                    )
                     for each in view.items(unacked_only=False)
                     if each.key
                     # Also compute each identity with an enqueue time of 0, to match input lines

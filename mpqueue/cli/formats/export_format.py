@@ -21,6 +21,7 @@ from typing import Annotated, Any
 import msgspec
 
 from mpqueue._model import extension, layout
+from mpqueue._model.content import checksum
 from mpqueue.cli.formats import framing
 from mpqueue.reader.inspect import QueueRecord
 
@@ -30,9 +31,9 @@ KEY_WINDOW = 100_000
 EXTENSION_MAX = 1 << 16
 _ID = re.compile(r"([0-9a-f]{32}):(\d{1,19}):(\d{1,19})")
 _LOCATION = re.compile(r"([0-9a-f]{32}:\d{1,20})?", re.ASCII)
-_EXT_LOCATION = 0x7FFF  # This extension type occurs only in exports.
+_EXT_CHECKSUM, _EXT_LOCATION = 0x7FFE, 0x7FFF  # These extension types occur only in exports.
 _SECONDS_MAX = (1 << 63) / 1e9
-_FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location")
+_FIELDS = ("seq", "id", "key", "key_base64", "attempts", "failures", "location", "checksum")
 _COPIED = (layout.EXT_HEADERS, layout.EXT_HISTORY)
 _pack_origin = struct.Struct("<24sQ").pack
 _new = tuple.__new__  # This is several times faster than calling a named tuple's class.
@@ -50,6 +51,7 @@ class _OrdinaryLine(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     body: str | msgspec.UnsetType = msgspec.UNSET
     body_base64: bytes | msgspec.UnsetType = msgspec.UNSET
     codec: str | None = None
+    checksum: str = ""
 
 
 _decode_ordinary = msgspec.json.Decoder(_OrdinaryLine).decode
@@ -67,6 +69,7 @@ def _full_frame(locate: framing.Locator, codec: str, record: QueueRecord, body: 
         layout.EXT_ORIGIN: extension.pack_origin(record.id),
         layout.EXT_CONTENT_TYPE: codec.encode(),
         layout.EXT_ENQUEUED: extension.pack_time(_ns(record.enqueued_at)),
+        _EXT_CHECKSUM: checksum(body, record.headers).encode(),
     }
     if location := locate(record):
         entries[_EXT_LOCATION] = location.encode()
@@ -102,7 +105,11 @@ def _from_json(value: Mapping[str, Any]) -> framing.Entry:
     )
     location = _location(value.get("location", ""))
     return entry._replace(
-        key=_key(value), metadata=metadata, location=location, id=_id_of(metadata)
+        key=_key(value),
+        metadata=metadata,
+        location=location,
+        id=_id_of(metadata),
+        checksum=str(value.get("checksum", "")),
     )
 
 
@@ -127,8 +134,21 @@ def _from_line(line: bytes) -> framing.Entry | None:
             )
             body = text.encode() if isinstance(text, str) else binary
             checked = None if key is None else framing.checked_key(key.encode())
-            fields = body, headers, checked, None, metadata, item.codec, "", None, item.id
-            return _new(framing.Entry, fields)
+            return _new(
+                framing.Entry,
+                (
+                    body,
+                    headers,
+                    checked,
+                    None,
+                    metadata,
+                    item.codec,
+                    "",
+                    None,
+                    item.id,
+                    item.checksum,
+                ),
+            )
     except (ValueError, msgspec.DecodeError):
         pass
     return framing.parse_json_line(_from_json, line)
@@ -167,7 +187,10 @@ def _from_frame(frame: bytes) -> framing.Entry:
     codec = entries.get(layout.EXT_CONTENT_TYPE, b"").decode("ascii", "replace") or None
     location = _location(entries.get(_EXT_LOCATION, b"").decode("latin-1"))
     body, key = frame[4 + length :], entries.get(layout.EXT_KEY)
-    return framing.Entry(body, headers, key, None, metadata, codec, location, id=_id_of(metadata))
+    exported = entries.get(_EXT_CHECKSUM, b"").decode("latin-1")
+    return framing.Entry(
+        body, headers, key, None, metadata, codec, location, id=_id_of(metadata), checksum=exported
+    )
 
 
 def _if_future(due_ns: int) -> int:

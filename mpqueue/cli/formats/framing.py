@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpqueue._model import extension, layout
+from mpqueue._model.content import checksum
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support import pipe_format, queues, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
@@ -31,6 +32,7 @@ _FIELDS = {"body", "body_base64", "headers", "due_at", "codec", "body_codec"}
 _OUTPUT_FIELDS = _FIELDS | {
     *("seq", "id", "enqueued_at", "key", "key_base64", "attempts", "failures", "location"),
     *("reason", "dead_at", "first_failure", "first_failed_at", "last_failure", "last_failed_at"),
+    "checksum",
 }
 SEPARATORS = {"lines": b"\n", "null": b"\0"}
 Encoder = Callable[[Any, bytes], bytes]
@@ -75,6 +77,8 @@ class Entry(NamedTuple):
     """
     id: str = ""
     """The text of the item ID that is packed in `metadata.origin`."""
+    checksum: str = ""
+    """The checksum that the body and headers had when the item was exported, if known."""
 
     def delay(self, minimum: float | None = None) -> float | None:
         """Return the seconds until the item is due, but at least `minimum`.
@@ -529,7 +533,7 @@ def _json_encoder(locate: Locator, fields: Mapping[str, str]) -> Encoder:
         return (
             f'{{"seq": {item.seq}, "id": "{item.id}", "enqueued_at": {item.enqueued_at!r}, '
             f'"attempts": {item.attempts}, "headers": {{{_members(headers) if headers else ""}}}'
-            f'{before}, "{field}": {text}{after}{end}'
+            f'{before}, "{field}": {text}, "checksum": "{checksum(body, headers)}"{after}{end}'
         ).encode("utf-8", "surrogatepass")
 
     return encode
