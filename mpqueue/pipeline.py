@@ -13,6 +13,7 @@ ignored, so the new item is not mistaken for a duplicate.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -22,6 +23,8 @@ from typing import Any
 from mpqueue import _native
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
+from mpqueue._util import log
+from mpqueue.codecs.encrypted import _Bound
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
@@ -58,6 +61,12 @@ def _digest(body: bytes, headers: Mapping[str, str]) -> str:
 
 def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[str, str]:
     return {**headers, ONCE_ID: key, _CHECK: f"{key}:{_digest(body, headers)}"}
+
+
+@functools.lru_cache(4096)
+def _versions(key: str) -> set[int]:
+    """Return the hashes of the bodies that this process recently put with a `once-id`."""
+    return set()
 
 
 def _check_codecs(item: Item[Any], queue: Queue[Any], body: Any) -> None:
@@ -97,7 +106,8 @@ def put(
         item: The input. It stays reserved; ack it after its last output.
         queue: The destination.
         body: The value to put, which the destination's codec encodes.
-        part: A name that is unique among the item's outputs and the same on every delivery.
+        part: A name that is unique among the item's outputs and the same on every delivery. If
+            you requeue or nack the item to produce further outputs, give those new names.
         headers: Headers to send in addition to `once-id`. Defaults to the item's headers.
         timeout: Seconds to wait for free space, as for `Queue.put()`.
 
@@ -139,8 +149,12 @@ def put(
             "would drop this one as a duplicate; give each output its own part, such as its index"
         )
     carried = item.headers if headers is None else headers
-    # Encode only once, because encryption produces different bytes each time.
-    stored = _native.body_of(body if queue._encode is None else queue._encode(body))
+    codec = queue._bound_codec
+    if isinstance(codec, _Bound):
+        plain = bytes(codec._inner.encode(body))
+        stored = codec.encrypt(plain)
+    else:
+        stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))
     headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
@@ -149,6 +163,19 @@ def put(
         queue.flush()
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
+    # A different body may be new work, or a retry that is not deterministic. The retry must still
+    # be deduplicated, so only warn, once for each `once-id`.
+    if len(versions := _versions(key)) < 2:
+        versions.add(_native.xxh64(plain))
+        if len(versions) == 2:
+            log.warn(
+                "%s: an earlier delivery of item %s put a different output with part=%r, so an "
+                "inbox will discard this one as its duplicate. If this output is new work and not "
+                "a retry, pass a new part to pipeline.put()",
+                queue.path,
+                item.id,
+                part,
+            )
 
 
 def forward(

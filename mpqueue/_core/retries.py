@@ -9,12 +9,14 @@ that apply the same rules to inboxes, to jobs and to `StoreQueue`.
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from mpqueue._util import log
 from mpqueue._util.call_stack import calling_task, running_loop
 
 R = TypeVar("R")
@@ -79,6 +81,17 @@ def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
     """Raise ValueError if the inbox in this thread would discard the new item as a duplicate."""
     if this_thread.check is not None:
         this_thread.check(queue, body, headers)
+
+
+@functools.lru_cache(256)
+def warn_same_key(path: str) -> None:
+    """Report a discarded put that may be a retry. The cache limits this to once per queue."""
+    log.warn(
+        "%s: a put was discarded as a duplicate, because it has the deduplication key of the item "
+        "being processed. If it was meant to retry the item, that retry will not happen; nack the "
+        "item or use a different key. Further such puts are not reported",
+        path,
+    )
 
 
 def same_key(path: str, others_put: bool = False) -> ValueError:

@@ -178,6 +178,10 @@ class _Bound(Generic[T]):
         plain = self._inner.encode(value)
         if type(plain) is not bytes:
             plain = memoryview(plain).tobytes()
+        return self.encrypt(plain)
+
+    def encrypt(self, plain: bytes) -> bytes:
+        """Encrypt the output of the inner codec. The result is different each time."""
         session = self._session
         if session is None or session.left <= 0 or session.pid != os.getpid():
             session = self._session = self._new_session()

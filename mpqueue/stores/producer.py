@@ -327,6 +327,13 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             some = [bodies[at] for at in retry], [keys[at] for at in retry]
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
                 put.seqs[at] = seq
+        duplicates = [
+            seq
+            for seq, (_, ext) in zip(put.seqs, bodies, strict=True)
+            if seq < put.first and layout.EXT_NOT_BEFORE not in extension.unpack(ext)
+        ]
+        if duplicates and self._is_processing(duplicates):
+            retries.warn_same_key(self.path)
         return put.seqs
 
     def _put(

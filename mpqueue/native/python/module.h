@@ -506,7 +506,7 @@ PyObject *retry_key_remember(struct state *state, PyObject *key, const char *pat
 /* These functions raise ValueError and return -1 if the put retries an item but would be discarded
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
 int retry_key_refuse(struct state *state, PyObject *key, const char *path);
-int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put);
+int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put);
 /* Records the caller as the owner of an item that has an extension. Never raises. */
 void retry_owner_record(struct item_object *item, bool entering);
 

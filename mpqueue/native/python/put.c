@@ -119,8 +119,8 @@ static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in
     mpq_status status =
         UNLIKELY(keyed) ? dedup_claim(self, in, timeout, true, &seq, &duplicate, &ticket, &error)
                         : one_claim(self, in, timeout, &seq, &ticket, &error);
-    if (UNLIKELY(duplicate && delayed) && (status == MPQ_OK || status == MPQ_FLUSH) &&
-        retry_delayed_refuse(self->handle, seq, false) < 0)
+    if (UNLIKELY(duplicate) && (status == MPQ_OK || status == MPQ_FLUSH) &&
+        retry_duplicate_check(self->handle, seq, delayed, false) < 0)
         return NULL;
     if (status == MPQ_FLUSH) {
         status = flush_wait(self, ticket, &error);
@@ -271,9 +271,8 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
             status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
         if (duplicate && metadata != Py_None)
             seq = 0;
-        if (duplicate && delay && metadata == Py_None &&
-            (status == MPQ_OK || status == MPQ_FLUSH) &&
-            retry_delayed_refuse(self->handle, seq, false) < 0)
+        if (duplicate && metadata == Py_None && (status == MPQ_OK || status == MPQ_FLUSH) &&
+            retry_duplicate_check(self->handle, seq, delay != 0, false) < 0)
             result = NULL;
         else if (status == MPQ_OK)
             result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);

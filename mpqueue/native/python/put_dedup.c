@@ -172,10 +172,12 @@ static uint8_t *keys_encode(PyObject *keys, struct put_batch *batch)
     return buffer;
 }
 
-/* Appends the sequence number of each item in the batch `keyed` to the Python list `seqs`. */
-static int seqs_append(PyObject *seqs, const struct mpq_dedup_batch *keyed)
+/* Appends the sequence number of each item in the batch `keyed` to the Python list `seqs`, and
+ * records at the same index of `duplicates` whether the item was a duplicate. */
+static int seqs_append(PyObject *seqs, bool *duplicates, const struct mpq_dedup_batch *keyed)
 {
     for (uint32_t i = 0; i < keyed->count; i++) {
+        duplicates[PyList_Size(seqs)] = keyed->keys[i].duplicate;
         PyObject *seq = PyLong_FromUnsignedLongLong(keyed->keys[i].seq);
         const int failed = !seq || PyList_Append(seqs, seq) < 0;
         Py_XDECREF(seq);
@@ -186,7 +188,7 @@ static int seqs_append(PyObject *seqs, const struct mpq_dedup_batch *keyed)
 }
 
 static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
-                            uint64_t deadline, PyObject *seqs, uint64_t *ticket,
+                            uint64_t deadline, PyObject *seqs, bool *duplicates, uint64_t *ticket,
                             struct mpq_error *error)
 {
     struct mpq_queue *queue = self->handle->queue;
@@ -197,7 +199,7 @@ static mpq_status batch_put(struct queue_object *self, const struct mpq_item_in 
     const bool initialized = status == MPQ_OK;
     if (initialized)
         status = put_wait(self, NULL, 0, &keyed, deadline, NULL, ticket, error);
-    if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, &keyed) < 0)
+    if ((status == MPQ_OK || status == MPQ_FLUSH) && seqs_append(seqs, duplicates, &keyed) < 0)
         /* This status tells the caller that an exception is already set. */
         status = MPQ_INTERRUPTED;
     if (initialized)
@@ -217,7 +219,8 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     if (PyUnicode_Check(key_list) || PyBytes_Check(key_list))
         return PyErr_Format(PyExc_TypeError,
                             "keys must be an iterable with a key for each item, not one key");
-    PyObject *keys = keys_stored(self->handle, key_list);
+    bool *duplicates = PyMem_Calloc(batch->count, sizeof *duplicates);
+    PyObject *keys = !duplicates ? PyErr_NoMemory() : keys_stored(self->handle, key_list);
     uint8_t *buffer = keys ? keys_encode(keys, batch) : NULL;
     PyObject *seqs = buffer ? PyList_New(0) : NULL;
     while (seqs && done < batch->count && status == MPQ_OK) {
@@ -228,7 +231,7 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
         }
         const uint32_t fit =
             atomic ? batch->count : mpq_batch_fit(self->handle->queue, in, batch->count - done);
-        status = batch_put(self, in, fit, deadline, seqs, &ticket, &error);
+        status = batch_put(self, in, fit, deadline, seqs, duplicates, &ticket, &error);
         if (status == MPQ_OK || status == MPQ_FLUSH) {
             needs_flush |= status == MPQ_FLUSH;
             newest = ticket > newest ? ticket : newest;
@@ -248,15 +251,14 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
     }
     PyMem_Free(buffer);
     Py_XDECREF(keys);
-    if (seqs && status == MPQ_OK) {
-        for (uint32_t i = 0; seqs && i < batch->count; i++)
-            if (batch->in[i].delayed &&
-                retry_delayed_refuse(self->handle,
-                                     PyLong_AsUnsignedLongLong(PyList_GetItem(seqs, i)),
-                                     batch->count > 1) < 0)
-                Py_CLEAR(seqs);
+    for (uint32_t i = 0; seqs && status == MPQ_OK && i < batch->count; i++)
+        if (duplicates[i] &&
+            retry_duplicate_check(self->handle, PyLong_AsUnsignedLongLong(PyList_GetItem(seqs, i)),
+                                  batch->in[i].delayed, batch->count > 1) < 0)
+            Py_CLEAR(seqs);
+    PyMem_Free(duplicates);
+    if (status == MPQ_OK)
         return seqs;
-    }
     const bool failed = seqs != NULL;
     Py_XDECREF(seqs);
     if (!failed || (status == MPQ_INTERRUPTED && done == 0))

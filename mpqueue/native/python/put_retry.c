@@ -11,6 +11,9 @@
  *   entered the item's `with` block or, until then, the last one that read the item.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
+ * Without a delay, the second case only logs a warning. That put may be a retry, but a crawler
+ * makes the same call for a page that links to itself.
+ *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
  *     refused, the other items of the batch are put. The error message says whether that
  *     happened. */
@@ -118,14 +121,25 @@ static int caller_owns(const struct handle *handle, uint64_t seq, PyObject *retr
     return owns;
 }
 
-int retry_delayed_refuse(const struct handle *handle, uint64_t seq, bool others_put)
+int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
-    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    /* Duplicates are common, so avoid the slow import if the module is already loaded. */
+    PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
+    PyObject *module = name ? PyImport_GetModule(name) : NULL;
+    if (!module && !PyErr_Occurred())
+        module = PyImport_Import(name);
+    Py_XDECREF(name);
     PyObject *is_job =
         module ? PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
                                      (Py_ssize_t)16, (unsigned long long)seq)
                : NULL;
-    const int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
+    int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
+    if (owns > 0 && !delayed) {
+        PyObject *result = PyObject_CallMethod(module, "warn_same_key", "N",
+                                               PyUnicode_DecodeFSDefault(mpq_path(handle->queue)));
+        owns = result ? 0 : -1;
+        Py_XDECREF(result);
+    }
     Py_XDECREF(is_job);
     Py_XDECREF(module);
     return owns > 0 ? refuse(mpq_path(handle->queue), others_put) : owns;

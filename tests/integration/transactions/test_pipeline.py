@@ -251,3 +251,18 @@ def test_a_body_is_not_forwarded_to_another_codec(tmp_path: Path, store: bool) -
             pipeline.forward(item, other, item.body)
         pipeline.forward(item, same, item.body)
         assert (len(source), len(same), len(other)) == (0, 1, 0)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_changed_output_of_a_requeued_item_is_reported_once(
+    pair: Pair, spool: Path, encrypted: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    source, warnings = pair[0], []
+    source.queue.put(b"poll")
+    codec = Aes("json", keys={1: b"k" * 32}) if encrypted else "json"
+    with mpqueue.Queue(spool, codec=codec) as queue:
+        for part, reading in ("a", 1), ("a", 1), ("b", 2), ("a", 3), ("a", 4):
+            pipeline.put(item := _one(source), queue, reading, part=part)
+            source.requeue(item)
+            warnings.append(caplog.text.count("put a different output"))
+    assert warnings == [0, 0, 0, 1, 1]

@@ -15,6 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import pipeline
+from mpqueue._core import retries
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -208,3 +209,20 @@ def test_a_delayed_retry_raises_in_the_command_of_a_job(
     with pytest.raises(ValueError, match="nack"):
         q.put(b"job", key="job", delay=60)
     assert q.put(b"other", key="other", delay=60) == seqs[1]
+
+
+@pytest.mark.parametrize("how", ["put", "put_many"])
+def test_a_possible_retry_without_a_delay_is_reported_once(
+    q: Any, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def put(key: str) -> Any:
+        return q.put(b"page", key=key) if how == "put" else q.put_many([b"page"], keys=[key])
+
+    retries.warn_same_key.cache_clear()  # All memory stores have the same path.
+    first = put("home")
+    q.get()
+    assert put("other") == put("other")
+    assert not caplog.messages
+    assert put("home") == put("home") == first
+    q.task_done()
+    assert (len(q), caplog.text.count("that retry will not happen")) == (1, 1)
