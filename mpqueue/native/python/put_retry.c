@@ -19,6 +19,8 @@
  *     happened. */
 #include "python/module.h"
 
+#include <stdlib.h>
+
 static int refuse(const char *path, bool others_put)
 {
     return FAIL(PyExc_ValueError,
@@ -123,16 +125,18 @@ static int caller_owns(const struct handle *handle, uint64_t seq, PyObject *retr
 
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
-    /* Duplicates are common, so avoid the slow import if the module is already loaded. */
+    /* Duplicates are common, so do not call Python in a process that only produces. The worker of a
+     * pool has already imported the module. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
-    if (!module && !PyErr_Occurred())
+    if (!module && !PyErr_Occurred() && (handle->items || getenv("MPQUEUE_ID")))
         module = PyImport_Import(name);
     Py_XDECREF(name);
+    if (!module)
+        return PyErr_Occurred() ? -1 : 0;
     PyObject *is_job =
-        module ? PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
-                                     (Py_ssize_t)16, (unsigned long long)seq)
-               : NULL;
+        PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
+                            (Py_ssize_t)16, (unsigned long long)seq);
     int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
     if (owns > 0 && !delayed) {
         PyObject *result = PyObject_CallMethod(module, "warn_same_key", "N",
