@@ -393,6 +393,7 @@ class Consumer(Generic[_T]):
 @disjoint_base
 class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
+    _in_block: bool
     _outputs: set[str]
     @property
     def body(self) -> bytes:

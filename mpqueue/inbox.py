@@ -196,6 +196,8 @@ class Inbox:
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
                         held.remove(item)
+                for item in held:
+                    item._in_block = True
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))

@@ -25,6 +25,7 @@ from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
 from mpqueue._util import log
 from mpqueue.codecs.encrypted import _Bound
+from mpqueue.exceptions import StaleItem
 
 __all__ = ["ONCE_ID", "forward", "identity", "put"]
 
@@ -188,6 +189,8 @@ def forward(
 ) -> None:
     """Put the only output of `item` into `queue` durably, and then ack the item.
 
+    Inside `with item:` or `Inbox.once()`, the ack is left to that block, which may still fail.
+
     Args:
         item: The input, which must be in flight.
         queue: The destination.
@@ -200,6 +203,7 @@ def forward(
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
             item's stored body and the destination has a different codec or could not decrypt it.
             Nothing was put or acked.
+        StaleItem: The item is already settled. Nothing was put.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
 
     Example:
@@ -208,5 +212,11 @@ def forward(
             for item in consumer:
                 pipeline.forward(item, bills, make_bill(item.value))
     """
+    if item.settled:
+        raise StaleItem(
+            f"cannot forward item {item.id}, because it is no longer in flight; nothing was put. "
+            "To forward an item to several queues, make all of the calls inside `with item:`"
+        )
     put(item, queue, body, part="", headers=headers, timeout=timeout)
-    item.ack()
+    if not item._in_block:
+        item.ack()

@@ -37,7 +37,6 @@ class Delivery:
     started: bool = False  # The application has read the item or entered its `with` block.
     # The thread or task that is processing the item, as `retries.owner()` describes it.
     owner: object = None
-    in_block: bool = False  # The owner has entered the `with` block, so reads do not change it.
     extension: bytes = b""  # The item's extension, if it has an owner.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
@@ -68,7 +67,9 @@ class StoreItem(Generic[T]):
         # The value of uncommitted.puts_started() when the `with` block began.
         self._puts_started = 0
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
-        self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
+        self._rejected = self._in_block = (
+            False  # The caller tried to nack, release, requeue or dead-letter it.
+        )
         self._value: tuple[T] | None = None
         self.seq = seq
         """The sequence number of the item."""
@@ -149,8 +150,8 @@ class StoreItem(Generic[T]):
         """
         if (delivery := self._delivery) is not None:
             delivery.started = True
-            if self._entry.extension and (entering or not delivery.in_block):
-                delivery.owner, delivery.in_block = retries.owner(), entering
+            if self._entry.extension and (entering or not self._in_block):
+                delivery.owner = retries.owner()
                 delivery.extension = self._entry.extension
         return self._entry
 
@@ -229,6 +230,7 @@ class StoreItem(Generic[T]):
         with self._consumer._lock:
             self._consumer._require(self)
         self._start(entering=True)
+        self._in_block = True
         self._cancellations, self._interrupts = task_cancellations(), interrupts()
         self._puts_started = uncommitted.puts_started()
         try:

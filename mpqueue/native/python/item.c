@@ -315,6 +315,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     item_start(self, true);
+    self->in_block = 1;
     self->entered = block_events(self->role->state);
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
@@ -683,6 +684,8 @@ static PyMemberDef item_members[] = {
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
+    {"_in_block", T_BOOL, offsetof(struct item_object, in_block), 0,
+     "Whether a `with` block will settle the item."},
     {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
     {NULL, 0, 0, 0, NULL},
 };

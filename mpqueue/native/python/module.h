@@ -183,7 +183,7 @@ struct item_object {
     struct block_events entered; /* the counts when the `with` block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
-    char in_block; /* if `ext` is set, the application has entered the `with` block */
+    char in_block; /* a `with` block will settle the item */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */

@@ -68,7 +68,6 @@ void retry_owner_record(struct item_object *item, bool entering)
     size_t length;
     if ((item->in_block && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
         return;
-    item->in_block = entering;
     struct state *state = item->role->state;
     const bool in_loop = may_run_loop(state);
     PyObject *reference = NULL;

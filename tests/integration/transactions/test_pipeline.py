@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -38,6 +40,26 @@ def _one(consumer: mpqueue.Consumer) -> mpqueue.Item:
     item = consumer.reserve(0)
     assert item is not None
     return item
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("block", ["item", "store item", "inbox"])
+def test_forward_leaves_the_ack_to_a_block(tmp_path: Path, block: str, fails: bool) -> None:
+    q: Any = StoreQueue(MemoryStore()) if block == "store item" else mpqueue.Queue(tmp_path / "q")
+    with q, mpqueue.Queue(tmp_path / "out") as out, closing(sqlite3.connect(tmp_path / "db")) as db:
+        db.execute("PRAGMA journal_mode=WAL")
+        q.put(b"order")
+        item = _one(consumer := q.consumer())
+        with (
+            suppress(ConnectionError),
+            Inbox(db, consumer).once(item) if block == "inbox" else item,
+        ):
+            pipeline.forward(item, out, b"bill")
+            if fails:
+                raise ConnectionError
+        with pytest.raises(mpqueue.StaleItem, match="nothing was put"):
+            pipeline.forward(item, out, b"late")
+        assert (len(q), len(out)) == (int(fails), 1)
 
 
 def test_forward_carries_identity_and_headers(pair: Pair) -> None:
