@@ -18,7 +18,7 @@ Invariants:
     I5. The file `progress` receives a copy of each `State` of `forward`. If `forward` is replaced
         by an older copy, the newer `State` from `progress` is used, and the ledger is incomplete
         as in I4. A `progress` file that a restore has left behind applies only if this queue
-        descends from its writer.
+        descends from its writer. If `forward` is missing or corrupt, only the totals are used.
 
 If the disk has no space for the file, the state is kept in memory until forwarding has freed some.
 After a crash in that period, the next forwarder may refuse to continue with the sink, but it never
@@ -47,6 +47,7 @@ from mpqueue._model.forward_file import (
     parse_journal,
     read,
     read_progress,
+    salvage,
 )
 from mpqueue._model.ledger import Base, Bases, Change, Ledger, position_of
 from mpqueue._util import descriptors, sector_record
@@ -102,9 +103,7 @@ class StateFile:
             lineage = {queue.uuid, *dict(read_meta(self._directory)[0].previous_uuids)}
             state = newest(found, read_progress(self._directory), lineage)
         elif name == NAME:
-            # The new file starts its totals at 0, so the larger totals in `progress` would wrongly
-            # look newer. Delete that file.
-            (self._directory / PROGRESS_NAME).unlink(missing_ok=True)
+            state = salvage(queue._files_uuid, read_progress(self._directory))
         # The counter can be lower than the saved value after a power cut, or in a backup.
         # A new file starts at 0, because it may replace a lost file that had unreported events.
         state = state._replace(events=min(state.events, queue.stats().loss_events))
@@ -298,7 +297,11 @@ def _entry(change: Change) -> bytes:
 
 def _bases_entry(bases: Bases) -> bytes:
     *earlier, newest = bases or (Base(),)
-    fields = newest._asdict() | ({"earlier": earlier} if earlier else {})
+    fields = newest._asdict()
+    if not newest.name:
+        del fields["name"]
+    if earlier:
+        fields["earlier"] = [base if base.name else base[:-1] for base in earlier]
     return journal_line(json.dumps(fields).encode())
 
 

@@ -176,6 +176,18 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
     return progress._replace(size=state.size, running=_OUTDATED if trusted else UNSAVED)
 
 
+def salvage(queue: str, copy: bytes) -> State:
+    """Return the header that replaces a missing or corrupt `forward`, given the file `progress`.
+
+    Only the totals are kept, so that a counted loss is still reported. `progress` is never synced,
+    so its offsets and its receipt may be too old to show what was sent.
+    """
+    progress = unpack_header(copy)
+    if progress is None or progress.queue != queue:
+        return State(queue)
+    return State(queue, sent=progress.sent, lost=progress.lost, unreported=progress.unreported)
+
+
 def current_contents(directory: Path, lineage: Container[str]) -> bytes:
     """Return the contents of `forward`, with the header that `newest()` selects."""
     # Read `progress` first. If it were read second, a running forwarder could update both files in
@@ -184,7 +196,8 @@ def current_contents(directory: Path, lineage: Container[str]) -> bytes:
     data = read_file(directory / NAME)
     state = unpack_header(data)
     if state is None:
-        return data
+        copy = unpack_header(progress)
+        return salvage(copy.queue, progress).pack() if copy and copy.unreported else data
     header = newest(state, progress, lineage)
     return data if header is state else header.pack() + data[sector_record.SIZE :]
 

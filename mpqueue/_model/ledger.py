@@ -26,7 +26,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -94,24 +94,30 @@ class Change(NamedTuple):
 
 
 class Base(NamedTuple):
-    """A range of sent records that the sink does not store under this queue's UUID.
+    """A range of sent records that the sink does not store under this queue's UUID and name.
 
     For example, a queue that is restored from a backup gets a new UUID, but the sink stores the
-    earlier records under the UUID of the original queue. The records may also have been sent to
-    another destination. The range starts after the previous base and ends at `position`.
+    earlier records under the UUID of the original queue. The records may also have been sent under
+    a former name, or to another sink. The range starts after the previous base and ends at
+    `position`.
     """
 
     position: Position = 0
     uuid: str = ""
-    """The UUID under which an earlier queue sent the records, or "" if the operator chose to skip
+    """The UUID under which the sink stores the records, or "" if the operator chose to skip
     all records up to `position`. The earlier bases then do not apply to the current destination."""
     receipt: int = 0
     """The sink's receipt for the last of these records, or for a later record with the same UUID.
     """
+    name: str = ""
+    """The former name under which the records were sent, or "" for the queue's current name."""
 
 
 Bases = tuple[Base, ...]
 """A queue's `Base` ranges, oldest first. Each restore and each decision to skip adds one."""
+
+NO_EVIDENCE = -1
+"""The receipt for a destination about which nothing is known. It equals `invalidated(0)`."""
 
 
 def invalidated(receipt: int) -> int:
@@ -130,6 +136,50 @@ def end_of(bases: Bases) -> Position:
     This position serves as the sink offset until the sink has a record under this queue's UUID.
     """
     return bases[-1].position if bases else 0
+
+
+def at_new_address(base: Base, stored: Position) -> Base:
+    """Return a base as it applies at a new address, where its records end at `stored`.
+
+    The receipt is kept, because only the sink can tell whether the address leads to the same
+    storage. It stays valid only if the sink has the record that it confirms.
+    """
+    valid = base.receipt and stored >= base.position
+    return base if valid else base._replace(receipt=invalidated(base.receipt))
+
+
+def resume(sent: Bases, uuid: str, name: str, stored: Position) -> tuple[Bases, int]:
+    """Return the bases and the receipt for a destination that has records up to `stored`.
+
+    `sent` lists every range that was sent, each with its name. A receipt is used only for the UUID
+    and name for which it was issued. The ranges that other names received after `stored` are left
+    out, so that their records are resent.
+    """
+    own = [number for number, base in enumerate(sent) if (base.uuid, base.name) == (uuid, name)]
+    receipt = NO_EVIDENCE
+    if own:
+        last = sent[own[-1]]
+        receipt = last.receipt if last.position == end_of(sent) else invalidated(last.receipt)
+        sent = sent[: own[-1]]
+    kept = takewhile(lambda base: base.name == name or base.position < stored, sent)
+    return relative_to(kept, name), receipt
+
+
+def relative_to(bases: Iterable[Base], name: str) -> Bases:
+    """Return the bases for the current name `name`, so that only former names are spelled out."""
+    return tuple(
+        base if base.uuid and base.name != name else base._replace(name="") for base in bases
+    )
+
+
+def skip_until(bases: Bases, position: Position, uuid: str) -> Bases:
+    """Return the bases after the operator has chosen to skip the records up to `position`.
+
+    `uuid` identifies this queue. The bases of the queues that it was restored from are kept,
+    because they are needed again if it is later forwarded to its previous sink.
+    """
+    earlier = (base for base in bases if base.position <= position and base.uuid != uuid)
+    return (*earlier, Base(position), *(base for base in bases if base.position > position))
 
 
 def check_bases(
@@ -153,7 +203,7 @@ def check_bases(
         else:
             gaps.append((stored, base.position))
             if stored > start:
-                kept += (Base(stored, base.uuid, invalidated(base.receipt)),)
+                kept += (base._replace(position=stored, receipt=invalidated(base.receipt)),)
         start = base.position
     return kept, gaps
 

@@ -36,6 +36,7 @@ from nats.js import api
 from nats.js import errors as js_errors
 
 from mpqueue import _native
+from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link, find_break
 from mpqueue.forward.nats_errors import (
@@ -50,9 +51,12 @@ from mpqueue.forward.nats_limits import Limits
 from mpqueue.forward.nats_receipt import (
     REMOVED_MODULUS,
     Receipt,
+    for_stream,
     hash_created,
     hash_offset,
     hash_servers,
+    may_have_lost,
+    was_drained,
     without_survivor,
 )
 from mpqueue.forward.nats_retention import (
@@ -253,11 +257,15 @@ class NatsSubject:
         """Read the stream's settings, and raise if it cannot confirm messages or can discard them.
 
         With `allow_weak`, a stream that can discard messages is accepted. The call also saves the
-        stream's state, size limits and creation time for other methods.
+        stream's state, size limits and creation time for other methods, and discards a receipt
+        that describes another stream.
         """
         found, self._created, leader, settings = await self._stream_info()
         if not stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
+        self.receipt = for_stream(self.receipt, self._created)
+        if self.receipt == NO_EVIDENCE:
+            self._reordered = 0
         config, self._state = found.config, found.state
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
         self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
@@ -364,16 +372,9 @@ class NatsSubject:
         running = hash_servers(self._limits.to_save(self._running.ids))
         return Receipt(seq, reordered, self._created, running, repairing, removed).pack()
 
-    def _has_survivor(self, saved: Receipt) -> bool:
-        return saved.has_survivor(self._limits.to_trust(self._running.ids))
-
-    def _may_have_lost(self, saved: Receipt) -> bool:
-        """Return whether a restart since the receipt was saved may have lost confirmed messages."""
-        drained = saved.drained == hash_offset(self._confirmed or _NO_OFFSET)
-        # A negative receipt without servers says nothing about this stream, so assume a restart.
-        checked = bool(saved.servers) or self.receipt < 0
-        restarted = checked and not self._has_survivor(saved)
-        return restarted and not (drained or self._trusts_removals)
+    def _may_have_lost(self) -> bool:
+        end, running = self._confirmed or _NO_OFFSET, self._limits.to_trust(self._running.ids)
+        return may_have_lost(self.receipt, end, running, self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt that confirms the message with this offset and stream sequence number.
@@ -405,9 +406,9 @@ class NatsSubject:
         """
         await self._check_settings()
         saved = Receipt.unpack(self.receipt)
-        if self._may_have_lost(saved):
+        if self._may_have_lost():
             await self._running.await_all()  # The server that kept running may answer last.
-        strict = self._may_have_lost(saved)
+        strict = self._may_have_lost()
         corrupt = strict and await self._find_corruption()
         last = await self._message(subject=self._subject)
         found, receipt = await self._follow_chain(last, saved, strict)
@@ -496,7 +497,7 @@ class NatsSubject:
                 limits.append((_NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = not self._has_survivor(saved)
+        restarted = not saved.has_survivor(self._limits.to_trust(self._running.ids))
         restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
@@ -509,10 +510,11 @@ class NatsSubject:
         undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
         gap = (_NO_OFFSET, 0) if corrupt else None
         if not gap and (strict or not self._readers_remove):
-            doubt = strict or (restarted and saved.created and saved.drained != hash_offset(end))
+            doubt = strict or (restarted and saved.created and not was_drained(self.receipt, end))
             removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
-            if undone or (doubt and removed != saved.removed):
-                gap = await self._find_gap(last, strict or undone, undone)
+            read_all = undone or self.receipt == NO_EVIDENCE
+            if read_all or (doubt and removed != saved.removed):
+                gap = await self._find_gap(last, strict or undone, read_all)
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
             # operator must choose whether to resend them.
@@ -521,13 +523,13 @@ class NatsSubject:
                 limits.append(gap)
         return limits
 
-    async def _find_gap(self, last: Any, whole: bool, undone: bool) -> tuple[Offset, int] | None:
+    async def _find_gap(self, last: Any, whole: bool, read_all: bool) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
         If `whole` is true, it also counts as a gap if the queue's first messages are missing. If
-        `undone` is true, every message is read, because a rollback may have reopened a filled gap.
+        `read_all` is true, the search does not rely on the server's list of removed messages.
         """
-        deleted = None if undone else (await self._deleted())[1]
+        deleted = None if read_all else (await self._deleted())[1]
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:
             first = await self._next_link(1)
@@ -579,8 +581,8 @@ class NatsSubject:
                 f"messages on {self._subject} may be missing from the stream {self._stream}, and "
                 "the forwarder cannot tell whether a reader removed them or the server lost them. "
                 f"This happens after a server restart{leader}, a rollback, a lowered limit, a "
-                "period with an unsafe stream setting, or a switch to another sink and back. "
-                "Nothing was sent or acked. "
+                "period with an unsafe stream setting, a replacement of the stream, or a switch to "
+                "another sink and back. "
                 "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
                 "to send the acked items again and count those that are no longer stored as lost"
             )
@@ -634,7 +636,7 @@ class NatsSubject:
         if older and not self._readers_remove and not self._offset_read:
             return False
         found, current, *_ = await self._stream_info()
-        if created not in (0, current):  # The receipts of earlier versions have no creation time.
+        if created not in (0, current):
             return False
         return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
 

@@ -13,17 +13,19 @@ following is enough. If there is none, the operator must choose whether to resen
 - `removed` shows that no message has disappeared from the stream since then.
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
-The sink needs the same evidence in three other cases: it has refused the stream because of an
-unsafe setting, such as `max_age`; a limit was lowered (see `nats_limits`); or the queue was
-forwarded to another sink in the meantime, which replaced the receipt.
+The sink needs the same evidence if it has refused the stream because of an unsafe setting, such as
+`max_age`, or if a limit was lowered (see `nats_limits`).
+
+A receipt is evidence only about the stream that `created` identifies. For any other stream, the
+sink discards the whole receipt, and accepts only an unbroken chain. It then reads every message of
+the subject, because an incomplete copy of a stream does not list the missing messages as removed.
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
 message. This is safe: the sink then compares the stream with an earlier check. `drained` applies to
 one confirmed offset, so an old receipt cannot hide the loss of a later message.
 
-`seq` and `created` reveal that the stream was rolled back or recreated. In that case the stream has
-not reached the sequence number `seq`, has a different message there, or has a different creation
-time.
+`seq` reveals that the stream was rolled back. In that case the stream has not reached that sequence
+number, or has a different message there.
 
 `repairing` is set while the messages after a gap are being resent. The subject's newest messages
 then do not show how far the repair has come, so the sink offset is taken from the receipt.
@@ -43,6 +45,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from mpqueue import _native
+from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
 
 REMOVED_MODULUS = (1 << 23) - 15
@@ -54,7 +57,7 @@ _WIDTHS = (47, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _DRAINED_BITS)
 
 
 class Receipt(NamedTuple):
-    """The fields of a receipt, starting at its lowest bit. A hash of 0 is not checked."""
+    """The fields of a receipt, starting at its lowest bit."""
 
     seq: int
     """The highest stream sequence number on which the confirmation depends."""
@@ -92,6 +95,28 @@ class Receipt(NamedTuple):
         return cls(*fields)
 
 
+def for_stream(receipt: int, created: int) -> int:
+    """Return `receipt` if it is 0 or describes this stream, or else NO_EVIDENCE."""
+    return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
+
+
+def was_drained(receipt: int, confirmed: Offset) -> bool:
+    """Return whether the receipt proves that readers had removed every confirmed message."""
+    return receipt > 0 and Receipt.unpack(receipt).drained == hash_offset(confirmed)
+
+
+def may_have_lost(receipt: int, confirmed: Offset, running: Iterable[str], weak: bool) -> bool:
+    """Return whether a missing message may have been lost, and not removed by a reader.
+
+    `receipt` is a result of `for_stream()`, and `running` has the ids of the stream's servers.
+    `weak` is true if the operator accepts the losses that a restart of this stream can cause.
+    """
+    if receipt == NO_EVIDENCE:
+        return True
+    survived = Receipt.unpack(receipt).has_survivor(running)
+    return bool(receipt) and not (survived or weak or was_drained(receipt, confirmed))
+
+
 def without_survivor(created: int | None, receipt: int) -> int:
     """Return `receipt`, changed so that no running server matches it.
 
@@ -101,7 +126,7 @@ def without_survivor(created: int | None, receipt: int) -> int:
     saved = Receipt.unpack(receipt)
     if not saved.servers or created not in (None, saved.created):
         return receipt
-    changed = saved._replace(servers=1).pack()  # 0 would disable the check.
+    changed = saved._replace(servers=1).pack()
     return ~changed if receipt < 0 else changed
 
 

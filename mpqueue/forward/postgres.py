@@ -22,10 +22,9 @@ A row can be missing because a reader deleted it or because the database lost it
 the former only if the table is stored in the same files as at the last check. To detect a change,
 it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
 does making the table unlogged, which lets a crash empty it. If the files have changed, the operator
-decides whether to resend, because no sample of rows can prove that the table is complete. No
-decision is needed if readers had already deleted all of the queue's rows at the last check, which
-the receipt also records. Replacing a partition counts as a change of the files, and dropping one
-does not count as draining the table. See `postgres_partitions`.
+decides whether to resend, because no sample of rows can prove that the table is complete.
+Replacing a partition counts as a change of the files, unless readers had deleted all of the queue's
+rows from the same table. See `postgres_receipt` and `postgres_partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -52,12 +51,11 @@ import psycopg
 from psycopg import errors, pq, sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from mpqueue import _native
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
 from mpqueue.forward.postgres_hosts import Hosts, Server, connect, identify
-from mpqueue.forward.postgres_partitions import compare_partitions, has_dropped_rows
+from mpqueue.forward.postgres_receipt import after_write, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     LoginFailed,
@@ -179,11 +177,6 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
-# The low bits of a receipt hold a hash that identifies mpq_message. The next bits hold the sequence
-# number up to which readers had deleted all of this queue's rows. The highest bits hold a summary
-# of the partitions.
-_IDENTITY_BITS, _PARTITIONS_SHIFT = 32, 96
-_DRAINED_MASK = (1 << _PARTITIONS_SHIFT) - (1 << _IDENTITY_BITS)
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -316,7 +309,6 @@ class PostgresTables:
         The module docstring gives the conditions. `last` is the sink offset, which must have been
         read before this call.
         """
-        previous = self.receipt
         where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
         try:
             *found, oldest = self._fetch_in_fixed_format(
@@ -330,15 +322,9 @@ class PostgresTables:
         identity, self._location, listing = (
             v if isinstance(v, bytes) else v.encode() for v in found
         )
-        table = _native.xxh64(identity + self._server.cluster.encode()) >> 64 - _IDENTITY_BITS or 1
-        summary, rest = divmod(max(previous, ~previous), 1 << _PARTITIONS_SHIFT)
-        drained_at, known_table = divmod(rest, 1 << _IDENTITY_BITS)
-        same, was_drained = known_table == table, drained_at == last[1]
-        was_drained &= not has_dropped_rows(summary)
-        drained = max(0, last[1] if oldest is None else min(oldest - 1, last[1]))
-        summary, replaced = compare_partitions(summary if same else 0, listing, was_drained)
-        self.receipt = table | drained << _IDENTITY_BITS | summary << _PARTITIONS_SHIFT
-        return bool(previous) and (replaced or not (same or was_drained))
+        identity += self._server.cluster.encode()
+        self.receipt, replaced = renew(self.receipt, identity, listing, last[1], oldest is None)
+        return replaced
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -400,8 +386,7 @@ class PostgresTables:
         epoch = batch[0].offset[0]
         if batch[-1].offset[0] != epoch:  # _VERIFY counts the rows of one epoch.
             batch = [record for record in batch if record.offset[0] == epoch]
-        if (self.receipt & _DRAINED_MASK) >> _IDENTITY_BITS >= batch[0].offset[1]:  # A resend.
-            self.receipt &= ~_DRAINED_MASK
+        self.receipt = after_write(self.receipt)
         stored: set[Offset] | None = None
         with self._errors():
             while True:

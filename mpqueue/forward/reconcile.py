@@ -15,9 +15,14 @@ A position is an offset (epoch and sequence number) packed into one integer. A r
 that the sink returns for its last record, and uses later to detect that it has lost data.
 
 A base is a range of early records that count as sent, although the sink does not store them under
-this queue's UUID. A base arises in two ways. If this queue was restored from a backup, the original
-queue sent the records under its own UUID. If the operator passed `--acked skip`, the records were
-deliberately not sent to this sink.
+this queue's UUID and name. If this queue was restored from a backup, the original queue sent them
+under its own UUID. If the name was changed with `--acked skip`, they were sent under the former
+name. Both kinds are checked on every connection. If the operator skipped records that this sink
+does not have at all, there is nothing to check.
+
+Evidence about one storage never applies to another. The reconciler passes a receipt only with the
+UUID and name for which it was issued. An address does not identify storage, so the sink must ignore
+a receipt that describes another table or stream.
 """
 
 from __future__ import annotations
@@ -35,16 +40,21 @@ from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
 from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import (
+    NO_EVIDENCE,
     Base,
     Bases,
     Change,
     Kind,
     Position,
+    at_new_address,
     check_bases,
     end_of,
     invalidated,
     offset_of,
     position_of,
+    relative_to,
+    resume,
+    skip_until,
     spans_of,
 )
 from mpqueue._model.offset import Offset
@@ -68,6 +78,7 @@ _START_OVER = (
 )
 
 _SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether readers removed them"
+_FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
 _FOREIGN = "the sink has a record that is not in the ledger"
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
@@ -142,7 +153,7 @@ class Reconciler:
         self._permitted: Offset = (0, 0)
         self._exact = True
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
-        self._sink_is_new = False  # Whether the records being resent went to another destination.
+        self._sink_is_new = False  # Whether the missing records may have gone elsewhere.
         self.exact = not file.state.unreported
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.has_connected = False
@@ -170,18 +181,7 @@ class Reconciler:
                 whether the sink should have the acked items that it lacks.
         """
         state, saved = self._destination()
-
-        verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
-
-        def offset_under(base: Base) -> Position:
-            epoch, seq = offset_of(base.position)
-            inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
-            position = position_of(self._open(base.uuid, inherited))
-            if position >= base.position:
-                verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
-            return position
-
-        bases, gaps = check_bases(saved, offset_under)
+        saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
         own = state
         if not has_sent:
@@ -196,7 +196,7 @@ class Reconciler:
                 raise SinkRefused(
                     f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
                     "in the ledger, so a copy of this queue may have used the sink and hidden a "
-                    "loss; nothing was sent or acked. Forward with --acked resend under another "
+                    "loss. Forward with --acked resend under another "
                     "--name, or to another file for a file sink. If the sink has all acked items, "
                     "pass --acked skip instead"
                 )
@@ -204,9 +204,16 @@ class Reconciler:
                 # The operator once passed --acked skip for a sink that lacked the early items. This
                 # sink has some of those items, so it must be a different sink that the queue used
                 # before. The choice to skip does not apply to it.
-                saved = _without_skips(saved)
-                bases, gaps = check_bases(saved, offset_under)
+                _, bases, gaps = self._check_bases(state, _without_skips(saved))
                 last = self._open(self._queue.uuid, own)
+            elif gone := {base.name for base in saved} - {"", *(base.name for base in bases)}:
+                problem = f"the items under the former name {min(gone)} are gone from the sink"
+                if self._choice(problem) is None:
+                    raise SinkRefused(
+                        f"{self._queue.path}: {problem}. If they were all read, pass --acked skip. "
+                        "Otherwise, pass --acked resend with a new --name to send them again, or "
+                        "with the current name to count them as lost"
+                    )
         unrecorded = 0
         restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
         if not self._file.state.sink:
@@ -218,8 +225,44 @@ class Reconciler:
                     "is corrupt)"
                 )
                 unrecorded = resolved if choice == "resend" else 0
-        bases = tuple(verified.get(base, base) for base in bases)
         return Probe(state, bases, last, gaps, unrecorded, restored)
+
+    def _check_bases(
+        self, state: State, saved: Bases
+    ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
+        """Return the bases that apply, the parts of them that the sink has, and the lost ranges.
+
+        If a former name has no records or cannot be read, `--acked skip` ends the checks of it.
+        """
+        verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
+        abandoned: list[Base] = []
+
+        def offset_under(base: Base) -> Position:
+            epoch, seq = offset_of(base.position)
+            inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
+            may_abandon = base.name and self._acked() == "skip"
+            try:
+                position = position_of(self._open(base.uuid, inherited, base.name))
+            except SinkError as error:
+                if base.name:
+                    # An outage is not specific to the former name, and must not end its checks.
+                    self._open(self._queue.uuid, _unconfirmed(state))
+                    error.args = (f"{error} ({_FORMER_NAME.format(base.name)})",)
+                if not may_abandon:
+                    raise
+                position = 0
+            if position >= base.position:
+                verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
+            elif may_abandon and not position:
+                abandoned.append(base)
+            return position
+
+        bases, gaps = check_bases(saved, offset_under)
+        if abandoned:
+            base = abandoned[-1]
+            self._on_choice(f"no items can be found under the former name {base.name}")
+            return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
+        return saved, tuple(verified.get(base, base) for base in bases), gaps
 
     def _destination(self) -> tuple[State, Bases]:
         """Return the state and the bases to use with the current sink, queue name and queue UUID.
@@ -236,43 +279,51 @@ class Reconciler:
             return state, ()
         if before.origin < state.origin:
             # A restored backup has a new UUID. Its earlier records are under the original's UUID.
-            state = state._replace(receipt=-1)
+            state = state._replace(receipt=NO_EVIDENCE)
             if confirmed > end_of(bases):
                 uuids = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
                 bases += (Base(confirmed, next(uuids), before.receipt),)
         if (before.sink, before.name) == (address, name):
             return state, bases
+        return self._switch(state, bases)
 
-        # The address or the name has changed. Forget any choice to skip acked items, because it
-        # applied only to the previous destination. Keep the receipts, because the new address may
-        # lead to the same sink, which needs them to detect lost records. Mark a receipt as invalid
-        # if the name has changed, if the sink lacks the records that the receipt covers, or if the
-        # receipt is 0 and so cannot show that the sink has kept them.
-        sources = (*_without_skips(bases), Base(confirmed, self._queue.uuid, state.receipt))
-        found = [position_of(self._open(each.uuid, _unconfirmed(state))) for each in sources]
-        *inherited, own = (
-            each
-            if before.name == name and stored >= each.position and each.receipt
-            else each._replace(receipt=invalidated(each.receipt))
-            for each, stored in zip(sources, found, strict=True)
-        )
-        state, bases = state._replace(receipt=own.receipt), tuple(inherited)
-        if any(found):
-            return state, bases
+    def _switch(self, state: State, bases: Bases) -> tuple[State, Bases]:
+        """Return the result of `_destination()` if the address or the name has changed."""
+        before, confirmed = self._file.state, self.ledger.confirmed
+        uuid, name = self._queue.uuid, state.name
+        sent = (*bases, Base(confirmed, uuid, state.receipt))
+        sent = tuple(base._replace(name=base.name or before.name) for base in sent)
+        found = {
+            each: position_of(self._open(each, _unconfirmed(state)))
+            for each in dict.fromkeys(base.uuid for base in _without_skips(sent))
+        }
+        if before.sink != state.sink:
+            # The records under other names are looked up later, by _check_bases().
+            sent = tuple(
+                at_new_address(base, found.get(base.uuid, 0) if base.name == name else confirmed)
+                for base in sent
+            )
+        if stored := max(found.values()):
+            # A choice to skip acked items applied only to the previous destination.
+            bases, receipt = resume(_without_skips(sent), uuid, name, stored)
+            return state._replace(receipt=receipt), bases
         choice = self._require_choice(
             f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
             "no items from this queue, so it is either a new sink or one that has lost them"
         )
         if choice == "resend":
-            return state, ()
+            return state._replace(receipt=NO_EVIDENCE), ()
         skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
         epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
         state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
         if not (skipped := position_of(state.offset)):
             return state, ()
-        # Record the skipped items as a new base. Keep the earlier bases too, because they are
-        # needed again if the queue is later forwarded to its previous sink.
-        return state, (*(base for base in bases if base.position <= skipped), Base(skipped))
+        bases = tuple(base for base in sent[:-1] if base.position <= skipped)
+        if skipped > end_of(bases):
+            bases += (sent[-1]._replace(position=skipped),)
+        if bases[-1].name == name:  # The sink has no records under this name.
+            bases = skip_until(bases, skipped, uuid)
+        return state, relative_to(bases, name)
 
     def _choice(self, problem: str) -> str | None:
         """Return the operator's choice, and report that it was used to resolve `problem`."""
@@ -282,7 +333,7 @@ class Reconciler:
     def _require_choice(self, problem: str) -> str:
         if (choice := self._choice(problem)) is None:
             raise SinkRefused(
-                f"{self._queue.path}: {problem}; nothing was sent or acked. Pass --acked resend to "
+                f"{self._queue.path}: {problem}. Pass --acked resend to "
                 "send the acked items again and count those that are no longer stored as lost, or "
                 "--acked skip to send only the queued items"
             )
@@ -322,7 +373,7 @@ class Reconciler:
         # operator who had only read the original's log would also dismiss the sink's own doubts.
         if self._acked() != "resend":
             raise SinkRefused(
-                f"{self._queue.path}: {_RESTORED}; nothing was sent or acked. If the original's "
+                f"{self._queue.path}: {_RESTORED}. If the original's "
                 "forwarder neither counted a loss nor stopped with exit status 7 after the backup, "
                 "add --trust-backup. Otherwise, pass --acked resend to send the acked items again "
                 "and count those that are no longer stored as lost"
@@ -357,7 +408,7 @@ class Reconciler:
         self._sink_is_new &= ledger.sink < ledger.confirmed
         overtaken = ledger.write_off_ranges(found.overtaken)
         if (file.state.sink, file.state.name) != (state.sink, state.name):
-            self._sink_is_new = not position
+            self._sink_is_new = True
             overtaken = overtaken._replace(exact=False)  # The records may be in another sink.
             if found.bases and not found.bases[-1].uuid:
                 # The operator chose to skip the acked items, so the records that the previous sink
@@ -416,11 +467,10 @@ class Reconciler:
             file.save(file.state._replace(missing=self.ledger.count_missing(position or 0)))
 
     def verify_bases(self) -> None:
-        """Check that the sink still has the records that were sent before this queue was restored.
+        """Check that the sink still has the records of a former name or of the original queue.
 
-        Those records are stored under the original queue's UUID. The check is needed only until the
-        sink has a record under this queue's own UUID. Before then, neither the sink offset nor a
-        write would reveal that the sink has lost data.
+        The check is needed only until the sink has a record under this queue's own UUID and name.
+        Before then, neither the sink offset nor a write would reveal that the sink has lost data.
 
         Raises:
             SinkUnavailable: The sink has changed. The next connection resends what it has lost.
@@ -460,13 +510,13 @@ class Reconciler:
         """Make the saved confirmations durable."""
         self._file.sync()
 
-    def _open(self, uuid: str, state: State) -> Offset | None:
+    def _open(self, uuid: str, state: State, former_name: str = "") -> Offset | None:
         """Open the sink for the queue with this UUID, and return its sink offset."""
         queue = self._queue
-        renamed = self._file.state.name not in ("", state.name)
-        host = socket.gethostname()
+        renamed = not former_name and self._file.state.name not in ("", state.name)
+        name, host = former_name or state.name, socket.gethostname()
         source = Source(
-            uuid, state.name, host, state.offset, queue._files_uuid, state.receipt, renamed
+            uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
             acked=partial(self._choice, _SINK_IS_UNSURE),
             offered=(state.offered_epoch, state.offered_seq),
@@ -500,8 +550,8 @@ class Reconciler:
         else:
             return
         raise SinkRefused(
-            f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is {reason}; "
-            f"nothing was sent or acked. {_START_OVER}"
+            f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is {reason}. "
+            f"{_START_OVER}"
         )
 
     def _never_sent(self, offset: Offset) -> SinkRefused:

@@ -197,11 +197,13 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
         counts = forwarder.sent, forwarder.skipped, forwarder.resent, forwarder.lost, forwarder.dead
         if any(counts) or forwarder.missing or not failed:
             lost = forwarder.lost if forwarder.lost_is_exact else f"at most {forwarder.lost}"
-            missing = f", up to {forwarder.missing} still missing" if forwarder.missing else ""
-            output.report(
-                f"{forwarder.sent} sent, {forwarder.skipped} skipped, {forwarder.resent} resent, "
-                f"{lost} lost by the sink{missing}, {count(forwarder.dead, 'dead letter')}"
-            )
+            parts = [f"{forwarder.sent} sent, {forwarder.skipped} skipped"]
+            parts.append(f"{forwarder.resent} resent")
+            if forwarder.lost or not failed:  # A failed run has not shown that nothing was lost.
+                parts.append(f"{lost} lost by the sink")
+            if forwarder.missing:
+                parts.append(f"up to {forwarder.missing} still missing")
+            output.report(", ".join([*parts, count(forwarder.dead, "dead letter")]))
     if forwarder.loss_events or forwarder.lost or forwarder.missing:
         return exit_codes.CORRUPT
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK

@@ -647,7 +647,7 @@ def test_documented_postgres_query_gives_concurrent_readers_distinct_rows(
 
 
 @pytest.mark.parametrize("later", ["nothing", "confirmed batch", "unconfirmed batch"])
-def test_a_table_that_was_seen_drained_can_be_replaced(
+def test_a_table_that_was_seen_drained_does_not_vouch_for_its_replacement(
     schema: Schema, forward_once: ForwardOnce, later: str
 ) -> None:
     q, url, client = schema
@@ -663,11 +663,7 @@ def test_a_table_that_was_seen_drained_can_be_replaced(
         with mock.patch.object(Reconciler, "confirm", side_effect=SinkRefused("stopped")):
             forward_once(url, code=7)
     replace_message_table(client)
-    if later == "nothing":
-        q.put(b"2")
-        assert "1 sent, 0 skipped, 0 resent, 0 lost" in forward_once(url)
-    else:
-        assert "may have been replaced" in forward_once(url, code=7)
+    assert "may have been replaced" in forward_once(url, code=7)
 
 
 def test_a_table_with_the_same_oid_in_another_cluster_requires_a_choice(

@@ -289,7 +289,8 @@ def test_dropping_a_partition_does_not_count_as_draining_the_table(
         client.execute(restores[restored])
         assert "may have been replaced" in forward_once(postgres.url, code=7)
         forward_once(postgres.url, "--acked", "skip")
-        client.execute(table)  # The choice has settled the drop, and the table is drained.
+        # The choice has settled the drop, and the table is drained.
+        client.execute("TRUNCATE mpq_message")
         forward_once(postgres.url)
 
 

@@ -1,0 +1,182 @@
+"""Evidence about one address, name or table never hides a loss in another.
+
+This model extends `test_forward_model` with servers that issue the PostgreSQL sink's receipts.
+Their offsets outlive their rows, so only a receipt distinguishes a drained table from a lost one.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import Phase, given, settings
+from hypothesis import strategies as st
+
+import mpqueue
+from mpqueue.forward import Forwarder, Record, SinkRefused, Source
+from mpqueue.forward.postgres_receipt import after_write, renew
+from test_forward_model import Broker, Killed, World, event, simulation
+
+GONE = b""  # The body of a record whose row was removed.
+
+
+class Tables(Broker):
+    """A sink whose servers each store all of their streams in one table."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.tables = [b"first", b"second"]
+        self.writes: list[list[tuple[list[Record], int]]] = [[], []]  # Undo logs for rollbacks.
+
+    def open(self, source: Source) -> None:
+        super().open(source)
+        self.receipt, self.acked = source.receipt, source.acked
+
+    def last_offset(self) -> tuple[int, int] | None:
+        seq, empty = (self.end() or (0, -1))[1], all(each.body == GONE for each in self.stream)
+        self.receipt, replaced = renew(self.receipt, self.tables[self.server], b"", seq, empty)
+        if replaced and self.stream:
+            if (choice := self.acked()) is None:
+                raise SinkRefused("the table was replaced; pass --acked resend")
+            if choice == "resend":
+                self.stream.clear()
+        return super().last_offset()
+
+    def write(self, batch: Sequence[Record]) -> int:
+        self.receipt = after_write(self.receipt)
+        self.writes[self.server].append((self.stream, len(self.stream)))
+        return super().write(batch)
+
+    def streams_of(self, server: int) -> list[list[Record]]:
+        return [stream for key, stream in self.streams.items() if key[0] == server]
+
+    def rows(self, server: int) -> set[bytes]:
+        return {each.body for stream in self.streams_of(server) for each in stream}
+
+
+class StorageWorld(World):
+    """An operator who skips items only to start a new destination or to dismiss a false alarm."""
+
+    broker: Tables
+
+    def __init__(self, directory: Path, options: dict[str, Any]) -> None:
+        super().__init__(directory, options)
+        self.broker = Tables(self)
+        self.elsewhere: dict[tuple[int, str], set[bytes]] = {}  # What each destination may lack.
+        self.questions = 0
+
+    def lacking(self) -> set[bytes]:
+        server = self.broker.server
+        skipped = self.elsewhere.get((server, self.name), set())
+        return set(self.accepted) - self.broker.rows(server) - self.consumed - skipped
+
+    def run(self, answer: str = "resend", kill_at: int = 0) -> None:
+        """Forward until a run succeeds, and check that it has reported every loss."""
+        self.faults, self.steps, acked = {kill_at: "kill"}, 0, None
+        options = {"name": self.name, "batch": 2, "trust_backup": True, "on_warning": len}
+        while True:
+            forwarder = Forwarder(self.queue, self.broker, acked=acked, **options)
+            try:
+                forwarder.run(once=True)
+                break
+            except Killed:
+                self.state_file.write_bytes(self.at_kill)
+                acked = None
+            except SinkRefused:
+                assert acked is None, "a choice did not resolve the refusal"
+                self.questions += 1
+                acked = answer
+        self.lost += forwarder.lost
+        assert len(self.lacking()) <= self.lost, "a loss was not counted"
+
+    # ---- Events
+
+    def send(self, kill_at: int = 0) -> None:
+        self.put(["now"] * 3, 0)
+        self.run(kill_at=kill_at)
+
+    def go(self, server: int, name: str, answer: str, kill_at: int = 0) -> None:
+        """Switch to a server and name. The address changes unless only the name does."""
+        before, after = (self.broker.server, self.name), (server, name)
+        if server != before[0] or before == after:
+            self.broker.name += "x"
+        self.broker.server, self.name = after
+        if answer == "skip":
+            if server == before[0]:
+                self.elsewhere.setdefault(after, set()).update(self.elsewhere.get(before, ()))
+            elif after not in self.used:
+                self.elsewhere[after] = set(self.accepted)
+        self.used.add(after)
+        self.run("resend" if self.lacking() else answer, kill_at)
+
+    def drain(self) -> None:
+        """Let a reader delete the rows of the current name, which must not need a choice."""
+        self.run()
+        stream, before = self.broker.stream, (self.questions, self.lost)
+        self.consumed.update(each.body for each in stream)
+        stream[:] = [each._replace(body=GONE) for each in stream]
+        self.run()
+        assert (self.questions, self.lost) == before
+
+    def truncate(self, server: int) -> None:
+        self.broker.tables[server] += b"x"
+        for stream in self.broker.streams_of(server):
+            stream[:] = [each._replace(body=GONE) for each in stream]
+
+    def rewind(self, server: int, writes: int) -> None:
+        """Undo a server's last writes, under whichever names they were made."""
+        log = self.broker.writes[server]
+        for _ in range(min(writes, len(log))):
+            stream, length = log.pop()
+            del stream[length:]
+
+    def use_backup(self) -> None:
+        self.paths.append(self.directory / f"backup{len(self.paths)}")
+        mpqueue.backup(*self.paths[-2:])
+        self.queue.close()
+        self.queue = mpqueue.Queue(self.paths[-1])
+
+
+def play(events: list[tuple[Any, ...]]) -> Any:
+    world: Any
+    with simulation({"retain": 3600}, StorageWorld) as world:
+        for name, *arguments in [SEND, *events]:
+            getattr(world, name)(*arguments)
+        world.run()
+    return world
+
+
+SERVERS, KILLS = st.integers(0, 1), st.just(0) | st.integers(1, 6)
+NAMES = st.sampled_from(["orders", "orders", "new", "newer"])
+LOSS = event("truncate", SERVERS) | event("rewind", SERVERS, st.sampled_from([1, 3, 1000]))
+ROUND = st.tuples(
+    event("go", SERVERS, NAMES, st.sampled_from(["skip", "skip", "resend"]), KILLS),
+    st.none() | event("send", KILLS),
+    st.sampled_from([None, None, ("drain",), ("drain",), ("use_backup",)]),
+    st.none() | LOSS,
+)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+@settings(max_examples=150, phases=[Phase.generate])
+@given(st.lists(ROUND, min_size=2, max_size=6))
+def test_every_item_is_in_the_current_sink_or_counted(rounds: list[tuple[Any, ...]]) -> None:
+    play(list(filter(None, itertools.chain(*rounds))))
+
+
+AWAY, RENAME = ("go", 1, "orders", "skip"), ("go", 0, "new", "skip")
+BACK, SEND = ("go", 0, "orders", "skip"), ("send",)
+CASES = {
+    "switch back": [AWAY, SEND, ("truncate", 0), BACK],
+    "rename and roll back": [RENAME, SEND, ("rewind", 0, 1000)],
+    "rename and truncate": [RENAME, ("truncate", 0)],
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_change_of_destination_does_not_hide_a_loss(case: str) -> None:
+    assert play(CASES[case]).lost == 0
