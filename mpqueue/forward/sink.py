@@ -98,7 +98,8 @@ class Sink(Protocol):
 
     `receipt` is a non-negative integer of up to 192 bits whose meaning the sink defines. The sink
     sets it in `last_offset()` and `write()` to what it will need in order to detect a loss later.
-    The forwarder saves the value and passes it back in `Source.receipt`.
+    The forwarder saves the value and passes it back in `Source.receipt`. After a change of address,
+    it may come from another sink, so it must identify the storage that it describes.
 
     `unverified` is a sequence of phrases that describe what `open()` could not check, such as
     "when the server syncs to disk". `mpqueue forward --check` reports each of them as unknown.

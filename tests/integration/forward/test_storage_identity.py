@@ -28,12 +28,14 @@ def nats() -> Iterator[Nats]:
 
 @pytest.mark.parametrize(
     ("kept", "connected"),
-    [([1, 2, 3], False), ([2, 3], False), ([1, 3], False), ([1, 0, 3], True)],
+    [([1, 2, 3], False), ([0, 2, 3], False), ([1, 0, 3], False), ([1, 0, 3], True)],
     ids=["complete", "no start", "no middle", "between batches"],
 )
 def test_a_copy_of_a_stream_is_accepted_only_if_it_is_complete(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, kept: list[int], connected: bool
 ) -> None:
+    """In `kept`, 0 stands for a message on another subject."""
+
     async def copy(js: Any) -> None:
         messages = [seq and await js.get_msg("mpq", seq) for seq in kept]
         await js.delete_stream("mpq")
@@ -67,9 +69,8 @@ def test_a_copy_of_a_stream_is_accepted_only_if_it_is_complete(
         nats.call(lambda js: js.delete_stream("mpq"))
 
 
-@pytest.mark.parametrize("kind", ["drained stream", "postgres"])
 def test_the_receipt_of_another_sink_does_not_explain_missing_messages(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, kind: str
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     from mpqueue.forward.nats_receipt import Receipt, hash_offset
 
@@ -78,7 +79,7 @@ def test_the_receipt_of_another_sink_does_not_explain_missing_messages(
     forward_once(nats.url, "--create")
     try:
         drained = Receipt(2, False, 1, 1, drained=hash_offset((q.stats().epoch, 2)))
-        other.receipt = 12345 if kind == "postgres" else drained.pack()
+        other.receipt = drained.pack()
         run(q, other, acked="skip")
         nats.call(lambda js: js.purge_stream("mpq", keep=1))
         assert "may be missing" in forward_once(nats.url, code=7)

@@ -6,9 +6,9 @@ Their offsets outlive their rows, so only a receipt distinguishes a drained tabl
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 import mpqueue
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
 from mpqueue.forward.postgres_receipt import after_write, renew
-from test_forward_model import Broker, Killed, World, event, simulation
+from test_forward_model import Broker, Killed, World, simulation
 
 GONE = b""  # The body of a record whose row was removed.
 
@@ -104,12 +104,12 @@ class StorageWorld(World):
         if server != before[0] or before == after:
             self.broker.name += "x"
         self.broker.server, self.name = after
+        used = any(stream for key, stream in self.broker.streams.items() if key[::2] == after)
         if answer == "skip":
             if server == before[0]:
                 self.elsewhere.setdefault(after, set()).update(self.elsewhere.get(before, ()))
-            elif after not in self.used:
+            elif not used:
                 self.elsewhere[after] = set(self.accepted)
-        self.used.add(after)
         self.run("resend" if self.lacking() else answer, kill_at)
 
     def drain(self) -> None:
@@ -149,23 +149,30 @@ def play(events: list[tuple[Any, ...]]) -> Any:
     return world
 
 
-SERVERS, KILLS = st.integers(0, 1), st.just(0) | st.integers(1, 6)
-NAMES = st.sampled_from(["orders", "orders", "new", "newer"])
-LOSS = event("truncate", SERVERS) | event("rewind", SERVERS, st.sampled_from([1, 3, 1000]))
-ROUND = st.tuples(
-    event("go", SERVERS, NAMES, st.sampled_from(["skip", "skip", "resend"]), KILLS),
-    st.none() | event("send", KILLS),
-    st.sampled_from([None, None, ("drain",), ("drain",), ("use_backup",)]),
-    st.none() | LOSS,
-)
+def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
+    """Yield events uniformly. Hypothesis's own lists repeat values, so they rarely switch back."""
+    pick, kills = random.choice, [0] * 6 + list(range(1, 7))
+    servers = pick([[0], [0, 1], [0, 1]])
+    names = ["orders", "new", "newer"][: random.randint(3 - len(servers), 3)]
+    for _ in range(random.randint(2, 7)):
+        yield "go", pick(servers), pick(names), pick(["skip", "skip", "resend"]), pick(kills)
+        for chance, event in [
+            (0.6, ("send", pick(kills))),
+            (0.3, ("drain",)),
+            (0.1, ("use_backup",)),
+            (0.3, ("truncate", pick(servers))),
+            (0.2, ("rewind", pick(servers), pick([1, 3, 1000]))),
+        ]:
+            if random.random() < chance:
+                yield event
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @settings(max_examples=150, phases=[Phase.generate])
-@given(st.lists(ROUND, min_size=2, max_size=6))
-def test_every_item_is_in_the_current_sink_or_counted(rounds: list[tuple[Any, ...]]) -> None:
-    play(list(filter(None, itertools.chain(*rounds))))
+@given(st.randoms(use_true_random=True).map(random_events).map(list))
+def test_every_item_is_in_the_current_sink_or_counted(events: list[tuple[Any, ...]]) -> None:
+    play(events)
 
 
 AWAY, RENAME = ("go", 1, "orders", "skip"), ("go", 0, "new", "skip")
