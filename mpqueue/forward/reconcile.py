@@ -206,14 +206,8 @@ class Reconciler:
                 # before. The choice to skip does not apply to it.
                 _, bases, gaps = self._check_bases(state, _without_skips(saved))
                 last = self._open(self._queue.uuid, own)
-            elif gone := {base.name for base in saved} - {"", *(base.name for base in bases)}:
-                problem = f"the items under the former name {min(gone)} are gone from the sink"
-                if self._choice(problem) is None:
-                    raise SinkRefused(
-                        f"{self._queue.path}: {problem}. If they were all read, pass --acked skip. "
-                        "Otherwise, pass --acked resend with a new --name to send them again, or "
-                        "with the current name to count them as lost"
-                    )
+            else:
+                self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
         unrecorded = 0
         restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
         if not self._file.state.sink:
@@ -226,6 +220,20 @@ class Reconciler:
                 )
                 unrecorded = resolved if choice == "resend" else 0
         return Probe(state, bases, last, gaps, unrecorded, restored)
+
+    def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
+        """Require a choice if a base that ends at a position in `damaged` has a former name.
+
+        The current name has later records, so the lost ones can be resent only under another name.
+        """
+        for base in saved:
+            problem = f"items that were sent under the former name {base.name} are gone"
+            if base.name and base.position in damaged and self._choice(problem) is None:
+                raise SinkRefused(
+                    f"{self._queue.path}: {problem}. To send them again, pass --acked resend with "
+                    "that --name or a new one. With the current name, --acked resend counts them "
+                    "as lost. If you deleted all of them on purpose, pass --acked skip"
+                )
 
     def _check_bases(
         self, state: State, saved: Bases
@@ -684,9 +692,11 @@ class Reconciler:
             raise SinkLost(self._describe_loss(change.lost, change.exact))
         file = self._file
         file.apply(change)
+        # A record that was only presumed sent may be rejected when it is resent. A later change
+        # then counts it as lost, although the sink may never have had it.
+        self._exact &= change.exact or not (change.lost or change.spans)
         if change.lost:
-            self._exact &= change.exact
-            self.exact &= change.exact
+            self.exact &= self._exact
             state, (epoch, seq) = file.state, offset_of(self.ledger.confirmed)
             lost, unreported = state.lost + change.lost, state.unreported + change.lost
             # Reset `offered`, the offset of the last item that may have been sent. After a power

@@ -166,6 +166,10 @@ class World:
                 # Skipping is correct only on the first run, or for a sink that was never used.
                 first_run = not self.broker.removed and not any(self.broker.streams.values())
                 options["acked"] = self.answer or ("skip" if first_run else "resend")
+                if "former name" in str(error):  # Only another name can receive the lost items.
+                    self.name, self.exact = f"repair{len(self.used)}", False
+                    self.used.add((self.broker.server, self.name))
+                    options.update(name=self.name, acked="resend")
                 if "--trust-backup" in str(error) and options["acked"] == "skip":
                     options.update(acked=None, trust_backup=True)
                 forwarder = Forwarder(
@@ -508,6 +512,7 @@ def test_every_item_is_accounted_for(examples: int) -> None:
         ("respell",),
         ("detour", False, 3),
         ("detour", True, 0),
+        ("detour", True, 3),
         ("lose_state", None),
         ("use_older_state", 0, 6),
         ("use_older_state", 6, 6),
@@ -636,6 +641,13 @@ def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records:
         world.power_cut(20, 1, kept, undo_acks=False, records=records)
         world.verify()
         assert ([record.body for record in world.broker.stream], world.lost) == (world.accepted, 0)
+
+
+def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["far", "now", "bad", "now"], 20_000)
+        world.power_cut(10, 1, "header", undo_acks=True, records=0)
+        world.verify()
 
 
 class LogWorld(World):

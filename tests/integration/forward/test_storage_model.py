@@ -104,7 +104,10 @@ class StorageWorld(World):
         if server != before[0] or before == after:
             self.broker.name += "x"
         self.broker.server, self.name = after
-        used = any(stream for key, stream in self.broker.streams.items() if key[::2] == after)
+        streams = self.broker.streams.items()
+        used = [each for key, stream in streams if key[::2] == after for each in stream]
+        if any(each.headers.get("truncated") for each in used):
+            answer = "resend"  # Skipping would state that this name has lost no rows.
         if answer == "skip":
             if server == before[0]:
                 self.elsewhere.setdefault(after, set()).update(self.elsewhere.get(before, ()))
@@ -124,7 +127,7 @@ class StorageWorld(World):
     def truncate(self, server: int) -> None:
         self.broker.tables[server] += b"x"
         for stream in self.broker.streams_of(server):
-            stream[:] = [each._replace(body=GONE) for each in stream]
+            stream[:] = [each._replace(body=GONE, headers={"truncated": "1"}) for each in stream]
 
     def rewind(self, server: int, writes: int) -> None:
         """Undo a server's last writes, under whichever names they were made."""
