@@ -128,17 +128,21 @@ class Capture:
         return list(filter(None, taken))
 
     def finish(self) -> list[JobOutput]:
-        """Close the pipe, and return all output that has not been taken."""
+        """Return all output that has not been taken. The caller must then call close()."""
         self.read()
-        self.close()
         if self._tail:
             self._append(self._tail)
         rest = list(filter(None, [*self._ended, self._current]))
         self._ended, self._current, self._tail = deque(), None, b""
         return rest
 
-    def close(self) -> None:
-        """Close the read end of the pipe. This is idempotent."""
+    def close(self, adopt: Callable[[int], None] | None = None) -> None:
+        """Close the read end of the pipe. This is idempotent.
+
+        If the pipe has not been read to its end, its descriptor is first passed to `adopt`.
+        """
         if not self.closed:
+            if adopt is not None:
+                adopt(self._reading)
             os.close(self._reading)
             self._reading = -1

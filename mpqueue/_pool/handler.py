@@ -66,7 +66,8 @@ def main(
     # multiprocessing has made the pool's method the default, which would affect the handler.
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited)
-    end.send(Report("exiting", cause="; ".join(output.finalize(inherited, needed=end))))
+    failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
+    end.send(Report("exiting", cause="; ".join(failures)))
 
 
 def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
@@ -137,6 +138,7 @@ def _run_jobs(
         job.running = record
         files.start_job()
         stray_errors.errors.clear()
+        earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
         try:
             if (result := handler(value)) is not None:
@@ -154,6 +156,7 @@ def _run_jobs(
         except BaseException as error:
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
+            del stray_errors.thread_failures[earlier_failures:]
             stray_errors.collect_kept_tasks()
             _flush_stdout()
             end.end_output()

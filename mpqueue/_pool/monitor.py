@@ -25,6 +25,8 @@ class OutputRelay:
 
     captures = False
     """Whether the supervisor must collect the stdout of each job."""
+    awaits_background = False
+    """Whether a command's job lasts until its background processes have closed stdout."""
 
     @property
     def pending(self) -> bool:
@@ -52,7 +54,13 @@ class OutputRelay:
         return ()
 
     def sync(self) -> None:
-        """Make the output that jobs wrote directly to stdout durable, or raise OSError."""
+        """Make the delivered output durable, or raise OSError."""
+
+    def adopt(self, pipe: int) -> None:
+        """Deliver, if possible, what a background process still writes to a finished child's pipe.
+
+        The caller closes the descriptor.
+        """
 
     def abandon(self) -> Sequence[Item[Any]]:
         """Remove and return all items that are awaiting output."""

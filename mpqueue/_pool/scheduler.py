@@ -291,6 +291,8 @@ class Scheduler(Supervisor):
             rest = worker.stdout.finish() if worker.stdout else []
             if worker.quitting and not failure:
                 self.output.submit((), rest)
+                if worker.stdout:
+                    worker.stdout.close(self.output.adopt)
             else:
                 self.monitor.show_failed(rest)
 

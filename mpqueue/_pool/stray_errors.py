@@ -23,6 +23,9 @@ _LOOP_ERRORS = r"\w+ exception was never retrieved|Exception in callback"
 errors: list[BaseException] = []
 """The errors that have occurred in this process since the list was last cleared."""
 
+thread_failures: list[str] = []
+"""Descriptions of the uncaught exceptions in threads that have not made a job fail."""
+
 
 def install() -> None:
     """Start collecting errors. The previous hooks still report them."""
@@ -31,6 +34,9 @@ def install() -> None:
     def on_thread_error(args: threading.ExceptHookArgs) -> None:
         if isinstance(args.exc_value, Exception):
             errors.append(args.exc_value)
+            # A daemon thread can fail merely because the exiting worker has closed its files.
+            if threading.main_thread().is_alive() or not (args.thread and args.thread.daemon):
+                thread_failures.append(f"a thread raised {args.exc_type.__name__} outside a job")
         thread_hook(args)
 
     def on_unraisable(args: sys.UnraisableHookArgs) -> None:

@@ -185,6 +185,8 @@ class Worker(Child):
     def close(self) -> None:
         """Free the descriptors of a process that has been reaped."""
         self.channel.close()
+        if self.stdout is not None:
+            self.stdout.close()
         os.close(self.exit_descriptor)
         with contextlib.suppress(ValueError):
             self._process.close()

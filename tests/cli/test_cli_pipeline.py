@@ -220,3 +220,37 @@ def test_an_empty_message_does_not_end_the_input(kind: int) -> None:
             if len(bodies) == 2:
                 reading.shutdown(socket.SHUT_RD)  # A datagram socket has no other end of file.
     assert bodies == [b"one", b"two"]
+
+
+def get_into(source: list[str], target: list[str]) -> int:
+    """Pipe `get` into another subcommand, and return the exit status of that subcommand."""
+    reading, writing = os.pipe()
+    with (
+        forked.Popen([*MPQUEUE, "get", "-n", "all", *source], stdout=writing),
+        forked.Popen([*MPQUEUE, *target], stdin=reading) as put,
+    ):
+        os.close(reading)
+        os.close(writing)
+    return put.returncode
+
+
+@pytest.mark.parametrize(("name", "form"), [("put", "--lines"), ("import", "--frame=u32")])
+def test_headers_are_not_discarded(tmp_path: Path, name: str, form: str) -> None:
+    with mpqueue.Queue(tmp_path / "a") as a, mpqueue.Queue(tmp_path / "b") as b:
+        a.put(b"one")
+        a.put(b"two", headers={"tenant": "7"})
+        assert (get_into([a.path, form], [name, b.path, form]), len(a)) == (2, 1)
+        assert (get_into([a.path, "--jsonl"], ["import", b.path]), len(a)) == (0, 0)
+        assert [item.headers for item in b.consumer().drain(ack="on_read")] == [{}, {"tenant": "7"}]
+
+
+def test_decrypted_items_are_stored_as_plaintext_only_on_request(tmp_path: Path) -> None:
+    pytest.importorskip("cryptography")
+    (keys := tmp_path / "keys").touch(0o600)
+    keys.write_text(f"1 {os.urandom(32).hex()}\n")
+    a, b = ([str(tmp_path / name), "--key-file", str(keys)] for name in "ab")
+    forked.run([*MPQUEUE, "put", *a], input=b"secret\n", check=True)
+    with mpqueue.Queue(tmp_path / "plain") as plain:
+        assert (get_into(a, ["put", plain.path]), len(plain)) == (2, 0)
+        assert get_into(a, ["put", *b]) == 0
+        assert (get_into([*b, "--allow-plaintext"], ["put", plain.path]), len(plain)) == (0, 1)

@@ -84,7 +84,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-plaintext",
         action="store_true",
-        help="allow --jsonl and --frame for an encrypted queue",
+        help="for an encrypted queue, allow --jsonl, --frame and piping into an unencrypted queue",
     )
     key_file.add_key_file(parser)
 
@@ -115,6 +115,8 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
+        if args.key_file and not args.allow_plaintext and (reader := stdout_pipe.Reader()).is_pipe:
+            pipe_format.announce_decrypted(reader.descriptor)
         if not (limit or follow or timeout):
             # Stop after the items that are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)
@@ -166,6 +168,7 @@ class _ItemWriter:
     def __init__(self, consumer: mpqueue.Consumer, form: str, policy: str, single: bool) -> None:
         self._separator = framing.SEPARATORS.get(form)
         self._single = single
+        self._omits_headers = form != "jsonl"
         self._consumer = consumer
         self._durable = consumer.queue.options.durability != "none"
         self._leased = consumer.queue.options.lease_timeout is not None
@@ -222,7 +225,7 @@ class _ItemWriter:
             if output.stdout_is_file():
                 batch = io.BytesIO()
                 error = self._write_items(batch, items, written)
-                output.append_to_stdout(batch.getvalue())
+                output.append_to_stdout([batch.getvalue()])
             else:
                 error = self._write_items(sys.stdout.buffer, items, written)
                 sys.stdout.buffer.flush()
@@ -267,6 +270,8 @@ class _ItemWriter:
                     )
                 if self._reader.is_pipe:
                     pipe_format.announce(self._reader.descriptor, pipe_format.AMBIGUOUS)
+            if self._reader.is_pipe and self._omits_headers and item.headers:
+                pipe_format.announce(self._reader.descriptor, pipe_format.WITHOUT_HEADERS)
             data = self._encode(item, body)
             if piped:
                 self._reader.make_room(len(data))

@@ -227,6 +227,8 @@ def run(args: argparse.Namespace) -> int:
             for entries in framing.decodable(batches, queue.options.codec, stdin):
                 if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
                     raise exit_codes.UsageError(f"the next item {pipe_format.OWN_ITEM}")
+                if stdin is not None and args.key_file is None:
+                    pipe_format.refuse_decrypted(stdin)
                 writer.put(entries)
         except BaseException as error:
             stored = queues.put_count(queue, writer.accepted)

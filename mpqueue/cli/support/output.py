@@ -9,7 +9,7 @@ import re
 import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, TextIO
 
 from mpqueue.cli.support.exit_codes import UsageError
@@ -80,16 +80,18 @@ def sync_stdout() -> None:
         os.fsync(sys.stdout.fileno())
 
 
-def append_to_stdout(data: bytes) -> None:
-    """Write `data` to the regular file on stdout. If that fails, remove the part that was written.
+def append_to_stdout(chunks: Iterable[bytes]) -> None:
+    """Write `chunks` to the regular file on stdout. If that fails, remove what was written.
 
     The file is not truncated if another process has written to it in the meantime.
     """
     descriptor, done = sys.stdout.fileno(), 0
     start = os.fstat(descriptor).st_size
     try:
-        while done < len(data):
-            done += os.write(descriptor, memoryview(data)[done:])
+        for chunk in chunks:
+            before = done
+            while done < before + len(chunk):
+                done += os.write(descriptor, memoryview(chunk)[done - before :])
     except OSError:
         with contextlib.suppress(OSError):
             if os.fstat(descriptor).st_size == os.lseek(descriptor, 0, os.SEEK_CUR) == start + done:

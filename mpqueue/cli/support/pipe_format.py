@@ -10,7 +10,8 @@ pipe.
 Other commands use these locks too. `exec` and `work` tell the reader that the pipe carries the
 output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
 can end the output of each job with the right separator. `get` also announces its queue, so that
-`put` does not deduplicate a queue's items against themselves.
+`put` does not deduplicate a queue's items against themselves. Finally, `get` announces whether
+storing its output would lose headers or encryption.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ AMBIGUOUS = "ambiguous"
 JOBS = "jobs"
 """The format of `exec` and `work`. They end each job's output with the reader's separator."""
 
+WITHOUT_HEADERS = "without headers"
+"""The format of an item that has headers, if only its body is written."""
+
 OWN_ITEM = (
     "comes from this queue or its dead letters, so --key-from could drop it as a duplicate of "
     "itself (use `mpqueue dead retry` or `mpqueue import`)"
@@ -37,13 +41,14 @@ OWN_ITEM = (
 ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
-_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS)
+_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS)
 _READ_FORMATS = (*_OPTIONS, "full", "file")
 # The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
 # lock.
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_DECRYPTED = 1 << 59
 _NAMES = 1 << 60
 _NAME_MAX = 256
 _CODECS = 1 << 61
@@ -64,6 +69,21 @@ def announce_source(descriptor: int, uuid: str) -> None:
 def comes_from(descriptor: int, uuid: str) -> bool:
     """Return whether `get` writes the items of the queue `uuid` to the pipe."""
     return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
+
+
+def announce_decrypted(descriptor: int) -> None:
+    """Announce that this process writes items that must not be stored as plaintext."""
+    _lock(descriptor, _DECRYPTED + os.getpid())
+
+
+def refuse_decrypted(descriptor: int) -> None:
+    """Raise UsageError if the pipe carries items that must not be stored as plaintext."""
+    if _locked(descriptor, _DECRYPTED, _PIDS):
+        raise UsageError(
+            "the input comes from an encrypted queue and would be stored as plaintext; use an "
+            "encrypted queue and --key-file, or pass --allow-plaintext to `mpqueue get`. The "
+            "unread items stay in their queue"
+        )
 
 
 def announce_codec(descriptor: int, codec: str) -> None:
@@ -158,6 +178,11 @@ def _problem(written: str, form: str) -> str:
         return (
             "--file must read all of its input before it can store it, so the writer would ack "
             "its items too early; pass --frame u32 to both commands instead"
+        )
+    if written == WITHOUT_HEADERS:
+        return (
+            "the item from `mpqueue get` has headers, which this format would lose; use `mpqueue "
+            "get --jsonl | mpqueue import`, or `mpqueue exec PATH -- cat` to move only the bodies"
         )
     if written == AMBIGUOUS:
         return (

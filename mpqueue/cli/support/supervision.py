@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import errno
 import fcntl
 import os
 
@@ -12,6 +11,7 @@ from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS
 from mpqueue._pool.summary import Summary
 from mpqueue.cli.support import arguments, output, stdout_pipe
+from mpqueue.cli.support.file_relay import FileRelay
 from mpqueue.cli.support.sd_notify import Notifier
 from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.watchdog import STDOUT, break_pipe, watchdog
@@ -69,31 +69,6 @@ def break_unwritable_stdout() -> None:
         )
 
 
-class _FileOutput(OutputRelay):
-    """Syncs the regular file on stdout, to which jobs write directly."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._synced = self._version()
-        # A failed sync is permanent, because a later one can succeed although data was lost.
-        self._error: OSError | None = None
-
-    def _version(self) -> tuple[int, int]:
-        status = os.fstat(self._descriptor)
-        return status.st_size, status.st_mtime_ns
-
-    def sync(self) -> None:
-        if self._error is None and (version := self._version()) != self._synced:
-            self._synced = version
-            try:
-                os.fsync(self._descriptor)
-            except OSError as error:
-                if error.errno != errno.EINVAL:  # EINVAL means that the file cannot be synced.
-                    self._error = OSError(error.errno, error.strerror, "stdout")
-        if self._error is not None:
-            raise self._error
-
-
 class ServiceMonitor(Monitor):
     """Reports the state of `exec` or `work` to systemd.
 
@@ -109,7 +84,7 @@ class ServiceMonitor(Monitor):
             if (reader := stdout_pipe.Reader()).is_pipe:
                 return StdoutRelay(reader, self.report)
             if output.stdout_is_file():
-                return _FileOutput(reader.descriptor)
+                return FileRelay(reader.descriptor, self.report)
         return OutputRelay()
 
     def output_stalled(self) -> bool:

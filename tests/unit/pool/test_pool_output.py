@@ -122,6 +122,11 @@ def test_exit_functions_and_subprocesses_get_the_grace_period(
     assert sorted((tmp_path / "out").read_text().split()) == ["0", "1"]
 
 
+def fail_at_exit() -> None:
+    threading.main_thread().join()
+    raise KeyError
+
+
 @FORK
 @pytest.mark.parametrize(
     ("handler", "grace", "message"),
@@ -132,6 +137,7 @@ def test_exit_functions_and_subprocesses_get_the_grace_period(
         (lambda _: atexit.register(os._exit, 3), None, "exit status 3"),
         (lambda _: kept.append(gzip.open("/dev/full", "wb")), None, "No space"),
         (lambda _: kept.append(Batcher()), None, "finalizer of Batcher raised IndexError"),
+        (lambda _: threading.Thread(target=fail_at_exit).start(), None, "thread raised KeyError"),
     ],
 )
 def test_an_unclean_exit_is_not_a_success(

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import mpqueue
 from mpqueue._pool.capture import Capture
+from mpqueue._pool.monitor import OutputRelay
 from mpqueue._pool.supervisor import Child
 from mpqueue._util import linux
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
@@ -72,16 +73,22 @@ class Command(Child):
         data: bytes | memoryview | list[bytes | memoryview],
         environ: Mapping[bytes, bytes],
         relay: StderrRelay,
-        capture: bool,
+        output: OutputRelay,
+        watch_input: bool,
     ) -> None:
-        """Start the process, or raise OSError. `capture` collects its stdout.
+        """Start the process, or raise OSError.
 
         `data` is the input for a single item, or a list with the input for each item of a batch.
+        `watch_input` enables `ignored_input`, which costs a descriptor.
         """
         self.items = items
         self._reaper = reaper
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""
+        self.ignored_input = False
+        """Whether the command is known not to have read its single item. `finish` sets it."""
+        self._input: int | None = None
+        self._awaits_background = output.awaits_background
         self.exited_at = math.inf
         """The monotonic time since which only subprocesses can keep stdout open."""
         self.reported = False
@@ -92,7 +99,7 @@ class Command(Child):
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as on_failure:
             opened.callback(os.close, self.pipe.writing)
             on_failure.callback(relay.close_pipe, self.pipe)
-            if capture:
+            if output.captures:
                 self.stdout = Capture()
                 opened.callback(os.close, self.stdout.writing)
                 on_failure.callback(self.stdout.close)
@@ -106,6 +113,11 @@ class Command(Child):
                 file.write(data)
                 file.seek(0)
                 stdin = file.fileno()
+                if watch_input and data:
+                    with contextlib.suppress(OSError):
+                        os.utime(stdin, (0, time.time()))
+                        self._input = os.dup(stdin)
+                        on_failure.callback(os.close, self._input)
             self._process = subprocess.Popen(
                 argv,
                 stdin=stdin,
@@ -127,13 +139,15 @@ class Command(Child):
     def has_exited(self) -> bool:
         """Return whether the process has exited, leaving it unreaped so its pid is not reused.
 
-        If stdout is collected and the command succeeded, return False until the command's
+        If the output goes to a pipe and the command succeeded, return False until the command's
         subprocesses have closed stdout too. The output is incomplete until then.
         """
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if status is None:
             return False
-        if self.stdout is None or status.si_status or self.timed_out or self.canceled:
+        if self.stdout is None or not self._awaits_background:
+            return True
+        if status.si_status or self.timed_out or self.canceled:
             return True
         self.stdout.read()
         self.exited_at = min(self.exited_at, time.monotonic())
@@ -150,5 +164,19 @@ class Command(Child):
         self.pipe.read()
         if batch := self._batch:
             self._batch, self.skipped_input = None, not batch.close()
+        if (file := self._input) is not None:
+            self._input, self.ignored_input = None, _is_unread(file)
+            os.close(file)
         self._reaper.toggle(self.pid)
         return self._process.wait()
+
+
+def _is_unread(file: int) -> bool:
+    """Return whether nothing has read a file whose access time was set to 0.
+
+    Reading through /dev/stdin or mmap(2) leaves the offset unchanged, but sets the access time.
+    """
+    if os.lseek(file, 0, os.SEEK_CUR) or os.fstat(file).st_atime:
+        return False
+    os.pread(file, 1, 0)  # Check that the file system records access times.
+    return bool(os.fstat(file).st_atime)

@@ -99,6 +99,8 @@ class Runner(Supervisor):
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
+        # The command that is checked for reading its item. Another is chosen only if it fails.
+        self._watched: Command | None = None
 
     def busy(self) -> Collection[Command]:
         return self._running.values()
@@ -182,7 +184,8 @@ class Runner(Supervisor):
                 parts if self._args.batch else parts[0],
                 environ,
                 self._relay,
-                self.output.captures,
+                self.output,
+                watch_input=self._watched is None,
             )
         except OSError as error:
             self._could_not_start(items, error)
@@ -190,6 +193,7 @@ class Runner(Supervisor):
         if self.policy.timeout is not None:
             command.deadline = time.monotonic() + self.policy.timeout
         self._running[command.pid] = command
+        self._watched = self._watched or command
 
     def _body(self, item: mpqueue.Item) -> bytes | memoryview | None:
         """Return the item's body, or dead-letter the item and return None if it is unusable.
@@ -266,7 +270,19 @@ class Runner(Supervisor):
         outputs = command.stdout.finish() if command.stdout else []
         if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
             self.deliveries.ack(items, outputs)
+            if command.stdout:
+                command.stdout.close(self.output.adopt)
+            if command.ignored_input:
+                self._relay.report(
+                    f"warning: {self._args.command[0]} succeeded without reading its item, which "
+                    "is passed on stdin and not as {} or $1; to pass it as an argument, use "
+                    """sh -c 'CMD "$(cat)"'"""
+                )
             return
+        if command.stdout:
+            command.stdout.close()
+        if command is self._watched:
+            self._watched = None
         self.monitor.show_failed(outputs)
         if command.canceled:
             self.deliveries.release(items)

@@ -1,0 +1,116 @@
+"""Write the output of successful jobs to the regular file on stdout.
+
+Jobs must not inherit the file. They would share its offset, which copy_file_range(2) does not
+update atomically, and a job that opened /dev/stdout would truncate the file.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from mpqueue._core.consumer import Item
+from mpqueue._pool.capture import JobOutput
+from mpqueue._pool.deliveries import Items
+from mpqueue._pool.monitor import OutputRelay
+from mpqueue.cli.support.output import append_to_stdout
+
+_CHUNK = 1 << 20
+
+# This program copies stdin to stdout. It forks, so that the supervisor need not reap it later.
+_COPY = """
+import os
+if not os.fork():
+    os.set_blocking(0, True)
+    while data := os.read(0, 1 << 16):
+        while data:
+            data = data[os.write(1, data) :]
+"""
+
+
+class FileRelay(OutputRelay):
+    """Writes the output of each job completely or not at all, before its item is acked."""
+
+    captures = True
+
+    def __init__(self, descriptor: int, report: Callable[[str], None]) -> None:
+        self._descriptor = descriptor
+        self._report = report
+        self._written: list[Item[Any]] = []
+        self._unwritten: list[Items] = []
+        self._dirty = False
+        self._write_error: OSError | None = None
+        # A failed sync is permanent, because a later one can succeed although data was lost.
+        self._sync_error: OSError | None = None
+
+    @property
+    def pending(self) -> bool:
+        return bool(self._written or self._unwritten)
+
+    def submit(self, items: Items, outputs: Sequence[JobOutput]) -> None:
+        if not outputs:
+            return
+        if self._write_error is None:
+            try:
+                append_to_stdout(_chunks(outputs))
+            except OSError as error:
+                self._write_error = error
+            else:
+                self._written += items
+                self._dirty = True
+                return
+        self._unwritten.append(items)
+
+    def take(self, signalled: bool) -> Items:
+        items, self._written = self._written, []
+        if not items and self._write_error is not None:
+            raise self._write_error
+        return items
+
+    def sync(self) -> None:
+        if self._dirty:
+            self._dirty = False
+            try:
+                os.fsync(self._descriptor)
+            except OSError as error:
+                if error.errno != errno.EINVAL:  # EINVAL means that the file cannot be synced.
+                    self._sync_error = OSError(error.errno, error.strerror, "stdout")
+        if self._sync_error is not None:
+            raise self._sync_error
+
+    def abandon(self) -> Items:
+        awaiting = [item for items in (self._written, *self._unwritten) for item in items]
+        self._written, self._unwritten = [], []
+        return awaiting
+
+    def adopt(self, pipe: int) -> None:
+        # A separate process copies the output, because the writer can outlive the supervisor.
+        try:
+            subprocess.run(
+                [sys.executable, "-I", "-S", "-c", _COPY],
+                stdin=pipe,
+                stdout=self._descriptor,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                start_new_session=True,
+                check=True,
+            )
+        except (OSError, subprocess.CalledProcessError) as error:
+            cause = error.strerror if isinstance(error, OSError) else "the copying process failed"
+            self._report(f"cannot copy the output of a job's background process: {cause}")
+
+
+def _chunks(outputs: Sequence[JobOutput]) -> Iterator[bytes]:
+    """Combine outputs into large writes. Only an output that exceeds _CHUNK is split."""
+    chunk = bytearray()
+    for output in outputs:
+        for offset in range(0, output.size, _CHUNK):
+            chunk += output.read(offset, _CHUNK)
+            if len(chunk) >= _CHUNK:
+                yield bytes(chunk)
+                chunk.clear()
+    yield bytes(chunk)

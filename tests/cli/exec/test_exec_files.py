@@ -1,0 +1,74 @@
+"""Jobs cannot damage the file on stdout, and `exec` notices a command that ignores its item."""
+
+import os
+import resource
+import subprocess
+import sys
+
+import pytest
+
+import forked
+from exec_rig import EXEC, Rig, rig
+
+__all__ = ["rig"]
+
+
+@pytest.mark.parametrize("command", [["exec", "--", "sh"], ["work", "jobs:run"]])
+def test_a_file_receives_exactly_the_output_of_successful_jobs(
+    rig: Rig, command: list[str]
+) -> None:
+    (rig.where / "jobs.py").write_text("import os\ndef run(text): assert not os.system(text)")
+    rig.q.put_many([b"echo one", b"printf partial; exit 1", b"seq 200000 >/dev/stdout"])
+    options = [rig.q.path, "-j1", "--until-empty", "--max-attempts=1"]
+    with (rig.where / "out").open("wb") as out:
+        forked.run([*EXEC[:-1], command[0], *options, *command[1:]], stdout=out, cwd=rig.where)
+    assert rig.lines("out") == ["one", *map(str, range(1, 200001))]
+
+
+def test_stdout_and_stderr_can_share_a_file(rig: Rig) -> None:
+    rig.q.put_many([b"echo one >/dev/stderr", b"echo two >/dev/stdout"] * 4)
+    with (rig.where / "out").open("wb") as out:
+        rig.run("-j4", "--", "sh", stdout=out, stderr=out)
+    assert sorted(rig.lines("out")[:-1]) == ["one"] * 4 + ["two"] * 4
+
+
+def _limit_file_size() -> None:
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, 1 << 30))
+
+
+def test_a_full_file_keeps_the_item_and_none_of_its_output(rig: Rig) -> None:
+    rig.q.put_many([b"one", b"two"])
+    with (rig.where / "out").open("a+b") as out:
+        os.unlink(out.name)
+        start = out.truncate((1 << 30) - 6)
+        options = {"stdout": out, "preexec_fn": _limit_file_size}
+        rig.run("--max-attempts=1", "--", "cat", code=74, **options)
+        assert os.pread(out.fileno(), 10, start) == b"one\n"
+    assert (len(rig.q), rig.dead_letters()) == (1, [])
+
+
+def test_a_background_process_can_write_to_the_file_after_exec_exits(rig: Rig) -> None:
+    os.mkfifo(rig.where / "go")
+    rig.q.put(b"echo early; cat go &")
+    with (rig.where / "out").open("wb") as out:
+        rig.run("--", "sh", stdout=out)
+    (rig.where / "go").write_text("late\n")
+    while rig.lines("out") == ["early"]:
+        os.sched_yield()
+    assert rig.lines("out") == ["early", "late"]
+
+
+@pytest.mark.parametrize(
+    ("command", "warnings"),
+    [
+        (["rm", "-f", "{}"], 1),
+        (["sh", "-c", "test $MPQUEUE_ATTEMPT = 2"], 1),
+        (["cat"], 0),
+        (["cat", "/dev/stdin"], 0),
+        ([sys.executable, "-Sc", "import mmap; mmap.mmap(0, 0)[0]"], 0),
+    ],
+)
+def test_an_unread_item_causes_one_warning(rig: Rig, command: list[str], warnings: int) -> None:
+    rig.q.put_many([b"a", b"b"])
+    stderr = rig.run("--", *command, stdout=subprocess.DEVNULL)
+    assert (stderr.count("without reading"), len(rig.q)) == (warnings, 0)
