@@ -45,6 +45,27 @@ def install() -> None:
     # Also watch asyncio's logger. The job's handler can create event loops of its own, and those
     # report their errors only there.
     logging.getLogger("asyncio").addFilter(_on_log_record)
+    if sys.version_info >= (3, 14):
+        import asyncio
+
+        _register_tasks(asyncio.BaseEventLoop)
+        if uvloop := sys.modules.get("uvloop"):
+            _register_tasks(uvloop.Loop)
+
+
+def _register_tasks(loop_class: Any) -> None:
+    """Add the new tasks of `loop_class` to the set that collect_kept_tasks() reads.
+
+    Since Python 3.14, asyncio lists its own tasks elsewhere, and only until they are done.
+    """
+    original = loop_class.create_task
+
+    def create_task(*args: Any, **options: Any) -> Any:
+        task = original(*args, **options)
+        sys.modules["asyncio.tasks"]._scheduled_tasks.add(task)
+        return task
+
+    loop_class.create_task = create_task
 
 
 def on_loop_error(loop: Any, context: dict[str, Any]) -> None:
