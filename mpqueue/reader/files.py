@@ -6,7 +6,8 @@ Recoverable corruption is returned as a `Finding`. An unusable meta file raises 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import struct
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -231,19 +232,19 @@ def check_keys(directory: Path, meta: Meta) -> list[Finding]:
         return [Finding("warning", "keys", -1, -1, f"has {len(data)} bytes, not {size}: {text}")]
     return [
         Finding("warning", "keys", offset, -1, f"an entry is corrupt: {text}")
-        for offset in range(0, size, layout.DEDUP_RECORD.size)
-        if not _key_is_valid(data, offset, meta)
+        for offset in _corrupt_keys(data, meta)
     ]
 
 
-def _key_is_valid(data: bytes, offset: int, meta: Meta) -> bool:
-    entry = layout.DEDUP_RECORD.unpack(data, offset)
-    if not any(data[offset : offset + layout.DEDUP_RECORD.size]):
-        return True
-    slot = offset // layout.DEDUP_RECORD.size
-    seed = (meta.hash_seed + slot * layout.SEED_OFFSET) & layout.MASK64
-    held = data[offset : offset + layout.DEDUP_RECORD.offset("check")]
-    return bool(xxh64(held, seed) == entry["check"])
+def _corrupt_keys(data: bytes, meta: Meta) -> Iterator[int]:
+    """Yield the offset of each entry that fails its checksum. An entry of zeros is unused."""
+    # The file can have millions of entries, so this loop avoids the slower Layout.unpack().
+    entry = struct.Struct(f"<{layout.DEDUP_RECORD.offset('check')}sQ")
+    unused = entry.unpack(bytes(entry.size))
+    seed, step, mask = meta.hash_seed, layout.SEED_OFFSET, layout.MASK64
+    for slot, fields in enumerate(entry.iter_unpack(data)):
+        if fields != unused and xxh64(fields[0], (seed + slot * step) & mask) != fields[1]:
+            yield slot * entry.size
 
 
 # ---- cursor -------------------------------------------------------------------------------------

@@ -108,14 +108,11 @@ class Scan:
     def skip_below(self, seq: int) -> None:
         """Allow the scan to replace the frames below `seq` with SKIPPED placeholders.
 
-        You can call this method during the scan. The call is ignored if `seq` is below the window
-        start and held items may exist there. Missing segments are still reported.
+        You can call this method during the scan. Missing segments are still reported.
         """
-        acks = self._source.acks
-        if acks.held_items == 0 or seq >= acks.window_start:
-            self._skip_below = seq
-            if self._current is not None:
-                self._current.skip_below = seq
+        self._skip_below = seq
+        if self._current is not None:
+            self._current.skip_below = seq
 
     def _scan(self, segment: SegmentFile, last_seq: int, window_at: int, limit: int) -> SegmentScan:
         self._current = SegmentScan(self._source, segment, last_seq, window_at, limit, self._deep)
@@ -147,7 +144,12 @@ class Scan:
             yield frame
         missing = max(0, (acks.held_items or 0) - held)
         yield from self._lost_at_end(pending + held + missing)
-        if missing and held_skipped:
+        if missing and held_skipped and self._skip_below < acks.window_start:
+            # The caller wants some of the held items, and only a count of all of them reveals a
+            # loss (W10). Counting them last saves that work for a caller that stops early.
+            complete = Scan(self._source, self._deep, resolved=False)
+            yield from (frame for frame in complete if frame.kind == LOST_HELD)
+        elif missing and held_skipped:
             yield Frame(SKIPPED, -1, missing, 0, -1, 0, epoch=self._epoch)
         elif missing:
             place = (unreadable.generation, unreadable.offset) if unreadable else (0, -1)

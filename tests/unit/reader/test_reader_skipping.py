@@ -74,3 +74,30 @@ def test_doctor_and_peek_skip_most_of_a_backlog(
     (path / list_segments(path)[10]).unlink()
     (lost,) = (entry for entry in doctor.examine(str(path)) if entry.level == "corrupt")
     assert "the file is missing" in lost.text
+
+
+def test_peek_skips_held_items_and_still_counts_lost_ones(
+    tmp_path: Path, rebooted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "queue"
+    with mpqueue.Queue(path, segment_size=1 << 16) as queue, queue.consumer() as consumer:
+        for _ in range(80):
+            queue.put_many([bytes(100)] * 100, delay=3600)
+        assert consumer.reserve(timeout=0) is None
+    if rebooted:
+        (path / "control").unlink()
+    reads: list[int] = []
+    pread = SegmentFile._pread
+    monkeypatch.setattr(
+        SegmentFile, "_pread", lambda self, at, size: reads.append(at) or pread(self, at, size)
+    )
+    with inspect(path) as view:
+        assert view.acks.window_start > 7000
+        first = next(view.items(6000))
+    assert first.seq == 6000
+    assert sum(offset >= layout.SEGMENT_FIRST for offset in reads) < 100
+
+    (path / list_segments(path)[first.generation + 1]).unlink()
+    with inspect(path) as view:
+        found = len(list(view.items(6000)))
+        assert view.unreadable == 2001 - found > 0
