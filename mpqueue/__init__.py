@@ -10,6 +10,7 @@ Any number of processes can put items. One process at a time consumes them::
                 handle(item.body)
 """
 
+import _imp
 import os
 from importlib import import_module
 
@@ -43,7 +44,7 @@ _SUBMODULES = ("_native", "codecs", "exceptions", "reader")
 
 # A source checkout can shadow the installed package even though it has no C extension. In that
 # case, also search the installed package's directory, which has the extension.
-if not os.path.exists(os.path.join(__path__[0], "_native.abi3.so")):
+if not any(os.path.exists(f"{__path__[0]}/_native{end}") for end in _imp.extension_suffixes()):
     from pkgutil import extend_path
 
     __path__ = extend_path(__path__, __name__)

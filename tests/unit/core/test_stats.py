@@ -353,7 +353,8 @@ def test_another_process_sees_the_same_stats(
             with mpqueue.Queue(sys.argv[1], create=False) as q:
                 stats = q.stats()
             assert q.stats().items_enqueued == stats.items_enqueued  # after close too
-            print(json.dumps({n: getattr(stats, n) for n in stats.__annotations__}, default=vars))
+            names = mpqueue.Stats.__annotations__
+            print(json.dumps({name: getattr(stats, name) for name in names}, default=vars))
         """
         theirs = json.loads(run_python(script, spool))
         ours = q.stats()
