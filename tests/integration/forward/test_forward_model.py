@@ -114,6 +114,7 @@ class World:
         self.broker = Broker(self)
         self.accepted: list[bytes] = []
         self.consumed: set[bytes] = set()
+        self.postponed: set[bytes] = set()  # Items that were put with a delay keep a retry delay.
         self.name = "orders"
         self.lost = self.exactly_lost = 0
         self.lineage: list[list[Record]] = []  # The streams of the queues that were backed up.
@@ -234,6 +235,8 @@ class World:
                     item.ack()
                 elif outcome == "retry":
                     item.nack(3600)
+                    if item.body.startswith(b"due"):
+                        self.postponed.add(item.body[:LABEL])
                 else:
                     item.dead_letter()
 
@@ -399,7 +402,7 @@ class World:
         if self.retained:
             assert not missing
         if self.exact and not self.redriven:
-            assert {label[:3] for label in queued} <= {b"far"}
+            assert {label[:3] for label in queued - self.postponed} <= {b"far"}
             assert self.lost <= len(self.broker.removed - set(stored)), "the count is too high"
             assert len(stored) == len(set(stored))
             assert not (self.retained and self.lost)
