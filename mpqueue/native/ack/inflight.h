@@ -136,10 +136,8 @@ struct mpq_consumer {
     /* ---- state of the waiting threads (consumer/reserve_wait.c) */
     _Atomic uint32_t waiting_threads;
     _Atomic bool has_poller;
-    /* True if some waiting thread might leave an item in the queue after it is woken. A put must
-     * then wake all waiting threads instead of one. Set by mpq_consumer_peek() and the notification
-     * thread, and never cleared. */
-    _Atomic bool has_observers;
+    /* The deadline at which a sleeping thread will wake, or 0. `mutex` protects it. */
+    uint64_t watched_deadline;
 
     /* ---- state of the cursor file */
     struct mpq_descriptor cursor_file;

@@ -72,13 +72,14 @@ static void wait_for_items(struct mpq_consumer *consumer)
     }
     if (consumer->notify_armed && should_signal(consumer))
         signal_fd(consumer);
+    if (!consumer->notify_armed)
+        mpq_reserve_wake_another(consumer);
 }
 
 static void *notify_main(void *argument)
 {
     struct mpq_consumer *consumer = argument;
     mpq_io *io = consumer->queue->io;
-    mpq_store(consumer->has_observers, true);
     mpq_mutex_lock(&consumer->mutex);
     while (atomic_load(&consumer->closing) == 0) {
         if (consumer->notify_armed) {

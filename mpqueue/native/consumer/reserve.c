@@ -462,13 +462,14 @@ static mpq_status peek_guarded(struct mpq_consumer *consumer, struct mpq_item *i
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_scan_result out;
-    mpq_store(consumer->has_observers, true);
     consumer->peeking = true;
     if (check_pending(consumer, error))
         status = error->status;
     else
         status = next_ready(consumer, NULL, 1, &out, error);
     consumer->peeking = false;
+    if (status != MPQ_EMPTY)
+        mpq_reserve_wake_another(consumer);
     if (status == MPQ_OK) {
         memset(item, 0, sizeof *item);
         mpq_item_from_frame(consumer, &out, NULL, item);

@@ -5,13 +5,14 @@
  * position. If a producer died before publishing the head, the consumer turns the head into a gap.
  * If the producer died before flushing the head, the consumer flushes it.
  *
- * If several threads wait, a put wakes only one of them. Likewise, only one thread, the poller,
- * checks the queue every MPQ_WAIT_INTERVAL_NS. The others sleep longer.
+ * If several threads wait, a put or nack wakes only one of them. Likewise, only one thread, the
+ * poller, checks the queue every MPQ_WAIT_INTERVAL_NS, and only one watches the next deadline,
+ * which means that it sleeps until that lease or delay ends. The others sleep longer.
  *
  * I1. Under `sync` and `group`, a gap is durable before the consumer passes it.
  * I2. A thread that stops waiting wakes another if there is more work than it will take itself.
- * I3. Once the consumer has peeked or started a notification thread, a put wakes every thread.
- *     Waking only one could wake a thread that leaves the item in the queue. */
+ * I3. A peek and the notification thread leave the item in the queue, so they wake another thread.
+ * I4. A thread that stops waiting wakes another if no thread watches the next deadline. */
 #include "consumer/reserve_wait.h"
 
 #include "shm/control.h"
@@ -58,10 +59,8 @@ bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan)
 
 /* Returns true if a reserve could make progress or the consumer is closing, in which case the
  * caller should not sleep. Sets *pending if the log has unread frames and no suspect blocks
- * delivery. Sets *waits to consumer->idle_waits, and *interval_ns to the time until the next lease
- * or delay ends, or UINT64_MAX. */
-static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits,
-                          uint64_t *interval_ns)
+ * delivery. Sets *waits to consumer->idle_waits. */
+static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t *waits)
 {
     mpq_mutex_lock(&consumer->mutex);
     /* SYNC wait: `closing` is set before mpq_notify_stop() wakes this thread. */
@@ -69,9 +68,30 @@ static bool poll_progress(struct mpq_consumer *consumer, bool *pending, uint32_t
     *pending = mpq_tail_read(consumer->queue->control).position > consumer->read_position &&
                !consumer->isolation.blocking;
     *waits = consumer->idle_waits;
-    *interval_ns = mpq_timers_next_timeout(consumer);
     mpq_mutex_unlock(&consumer->mutex);
-    return ready || *interval_ns == 0; /* A deadline may have passed since the check for work. */
+    return ready;
+}
+
+/* Returns true if every sleeping thread might oversleep the end of the next lease or delay. */
+static bool deadline_is_unwatched(const struct mpq_consumer *consumer)
+{
+    const uint64_t watched = consumer->watched_deadline;
+    return mpq_timers_next_timeout(consumer) < BACKUP_INTERVAL_NS &&
+           (watched == 0 || watched > mpq_next_deadline(consumer));
+}
+
+/* Makes the caller watch the next deadline, unless another thread does, and stores that deadline in
+ * *watched. Returns the time until then, or UINT64_MAX if the caller has nothing to watch. */
+static uint64_t watch_deadline(struct mpq_consumer *consumer, uint64_t *watched)
+{
+    uint64_t timeout_ns = UINT64_MAX;
+    mpq_mutex_lock(&consumer->mutex);
+    if (deadline_is_unwatched(consumer)) {
+        *watched = consumer->watched_deadline = mpq_next_deadline(consumer);
+        timeout_ns = mpq_timers_next_timeout(consumer);
+    }
+    mpq_mutex_unlock(&consumer->mutex);
+    return timeout_ns;
 }
 
 enum head { HEAD_NONE, HEAD_UNREADABLE, HEAD_VALID };
@@ -174,7 +194,7 @@ static mpq_status check_claim(struct mpq_consumer *consumer, bool *finished,
 }
 
 static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call *call,
-                            uint64_t longest_ns, struct mpq_error *error)
+                            uint64_t longest_ns, uint64_t *watched, struct mpq_error *error)
 {
     struct mpq_queue *queue = consumer->queue;
     struct mpq_control *control = queue->control;
@@ -191,13 +211,11 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
     mpq_mutex_unlock(&consumer->mutex);
     for (int i = 0; i < SPINS && mpq_visible_limit(queue) <= scan_limit; i++)
         mpq_cpu_relax();
-    const bool shared =
-        mpq_load(consumer->waiting_threads) > 1 && !mpq_load(consumer->has_observers);
+    const bool shared = mpq_load(consumer->waiting_threads) > 1;
     struct mpq_waiter waiter =
         (shared ? mpq_wait_arm_shared : mpq_wait_arm)(&control->items_event,
                                                       &control->items_waiting);
-    uint64_t interval_ns;
-    if (poll_progress(consumer, &pending, &waits, &interval_ns))
+    if (poll_progress(consumer, &pending, &waits))
         return MPQ_OK;
     if (pending) {
         status = check_claim(consumer, &cleared, error);
@@ -205,6 +223,9 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
             return status;
         longest_ns = mpq_min64(MPQ_MS << mpq_min64(waits, 7), longest_ns);
     }
+    const uint64_t interval_ns = watch_deadline(consumer, watched);
+    if (interval_ns == 0) /* A deadline has passed since the check for work. */
+        return MPQ_OK;
     status = mpq_wait_sleep(queue, &waiter, call, mpq_min64(interval_ns, longest_ns), error);
     const bool repeated = call->deadline_ns == MPQ_DEADLINE_REPEAT;
     /* A signal handler may have forked during the sleep, and this may be the child. */
@@ -214,7 +235,7 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
         return status;
     mpq_flush_if_due(queue);
     status = mpq_check_control_identity(queue, error);
-    if (status != MPQ_OK || poll_progress(consumer, &pending, &waits, &interval_ns))
+    if (status != MPQ_OK || poll_progress(consumer, &pending, &waits))
         return status;
     /* No item arrived, so check whether the queue was deleted. */
     status = mpq_check_files_exist(queue, error);
@@ -231,28 +252,41 @@ static mpq_status wait_once(struct mpq_consumer *consumer, const struct mpq_call
 
 static bool has_work_for_two(struct mpq_consumer *consumer)
 {
-    mpq_mutex_lock(&consumer->mutex);
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     const uint64_t tail = mpq_tail_read(consumer->queue->control).next_seq;
     const uint64_t items = consumer->ready.count + tail - mpq_min64(consumer->read_seq, tail);
-    const bool result =
-        items > 1 && atomic_load(&consumer->closing) == 0 && mpq_reserve_has_work(consumer, true);
-    mpq_mutex_unlock(&consumer->mutex);
-    return result;
+    return items > 1 && mpq_reserve_has_work(consumer, true);
+}
+
+void mpq_reserve_wake_another(struct mpq_consumer *consumer)
+{
+    struct mpq_control *control = consumer->queue->control;
+    if (atomic_load(&consumer->waiting_threads) != 0)
+        mpq_wake_next(consumer->queue, &control->items_event, &control->items_waiting);
 }
 
 static mpq_status wait_with_others(struct mpq_consumer *consumer, const struct mpq_call *call,
                                    struct mpq_error *error)
 {
-    struct mpq_control *control = consumer->queue->control;
+    uint64_t watched = 0;
     atomic_fetch_add(&consumer->waiting_threads, 1);
     const bool polls = !atomic_exchange(&consumer->has_poller, true);
     const mpq_status status =
-        wait_once(consumer, call, polls ? MPQ_WAIT_INTERVAL_NS : BACKUP_INTERVAL_NS, error);
+        wait_once(consumer, call, polls ? MPQ_WAIT_INTERVAL_NS : BACKUP_INTERVAL_NS, &watched,
+                  error);
     if (polls)
         atomic_store(&consumer->has_poller, false);
-    if (atomic_fetch_sub(&consumer->waiting_threads, 1) > 1 && status == MPQ_OK &&
-        has_work_for_two(consumer))
-        mpq_wake_next(consumer->queue, &control->items_event, &control->items_waiting);
+    atomic_fetch_sub(&consumer->waiting_threads, 1);
+    if (!mpq_consumer_lock_if_local(consumer))
+        return status;
+    if (consumer->watched_deadline == watched)
+        consumer->watched_deadline = 0;
+    const bool wake =
+        atomic_load(&consumer->waiting_threads) != 0 && atomic_load(&consumer->closing) == 0 &&
+        (deadline_is_unwatched(consumer) || (status == MPQ_OK && has_work_for_two(consumer)));
+    mpq_mutex_unlock(&consumer->mutex);
+    if (wake)
+        mpq_reserve_wake_another(consumer);
     return status;
 }
 

@@ -17,4 +17,7 @@ bool mpq_head_orphaned(struct mpq_consumer *consumer, bool map);
  * counts as work. The caller holds consumer->mutex. */
 bool mpq_reserve_has_work(struct mpq_consumer *consumer, bool rescan);
 
+/* Wakes one waiting thread, if there is one. Call this after finding work and leaving it undone. */
+void mpq_reserve_wake_another(struct mpq_consumer *consumer);
+
 #endif

@@ -99,13 +99,13 @@ static mpq_status nack_entry(struct mpq_consumer *consumer, struct mpq_entry *en
     return status;
 }
 
-/* Publishes the result of a nack, and wakes the threads that are waiting for items. */
+/* Publishes the result of a nack, and wakes a thread that is waiting for items. */
 static void finish(struct mpq_consumer *consumer)
 {
     struct mpq_control *control = consumer->queue->control;
     mpq_resolve_commit(consumer);
     mpq_cursor_writer_notify(consumer);
-    mpq_wake(consumer->queue, &control->items_event, &control->items_waiting);
+    mpq_wake_some(consumer->queue, &control->items_event, &control->items_waiting);
 }
 
 bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)

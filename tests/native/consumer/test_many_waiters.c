@@ -2,6 +2,8 @@
  *
  * The periodic timeout of the waits is extended to an hour, so a lost wake-up stalls the test until
  * SIGALRM ends it. */
+#include <errno.h>
+#include <poll.h>
 #include <pthread.h>
 
 #include "shm/handle.h"
@@ -17,7 +19,7 @@ static struct mpq_queue *queue;
 static struct mpq_consumer *consumer;
 static pthread_t threads[THREADS];
 static pthread_barrier_t barrier;
-static _Atomic unsigned woken_together;
+static _Atomic unsigned woken_together, timed_out;
 
 static bool is_shared_word(_Atomic uint32_t *word)
 {
@@ -27,8 +29,12 @@ static bool is_shared_word(_Atomic uint32_t *word)
 
 static int wait_without_polling(mpq_io *table, _Atomic uint32_t *word, uint32_t value, uint64_t ns)
 {
-    return mpq_io_system.futex_wait(table, word, value,
-                                    is_shared_word(word) ? 3600000 * MPQ_MS : ns);
+    /* Periodic waits last whole milliseconds, and a wait for a delay is shorter than one. */
+    const bool periodic = is_shared_word(word) && ns % MPQ_MS == 0;
+    const int result =
+        mpq_io_system.futex_wait(table, word, value, periodic ? 3600000 * MPQ_MS : ns);
+    timed_out += is_shared_word(word) && result != 0 && errno == ETIMEDOUT;
+    return result;
 }
 
 static int count_woken(mpq_io *table, _Atomic uint32_t *word, int count)
@@ -51,7 +57,7 @@ static void start(uint64_t capacity, void *(*run)(void *))
     args.io = &io;
     queue = open_queue(&args);
     consumer = open_consumer(queue);
-    woken_together = 0;
+    woken_together = timed_out = 0;
     CHECK(pthread_barrier_init(&barrier, NULL, THREADS + 1) == 0);
     for (unsigned i = 0; i < THREADS; i++)
         CHECK(pthread_create(&threads[i], NULL, run, NULL) == 0);
@@ -110,6 +116,72 @@ static void one_batch_reaches_every_waiting_thread(void)
     end();
 }
 
+static void *reserve_after_the_barrier(void *unused)
+{
+    for (unsigned round = 0; round < ROUNDS; round++) {
+        pthread_barrier_wait(&barrier);
+        const struct mpq_item item = reserve_ok(consumer);
+        ack_ok(consumer, &item);
+        pthread_barrier_wait(&barrier);
+    }
+    return unused;
+}
+
+static void each_retry_wakes_one_thread_when_it_is_due(void)
+{
+    start(0, reserve_after_the_barrier);
+    for (unsigned round = 0; round < ROUNDS; round++) {
+        struct mpq_error error;
+        struct mpq_item items[THREADS];
+        put_empty(THREADS);
+        for (unsigned i = 0; i < THREADS; i++)
+            mpq_segment_release((items[i] = reserve_ok(consumer)).segment);
+        pthread_barrier_wait(&barrier);
+        let_them_fall_asleep(&queue->control->items_waiting);
+        for (unsigned i = 0; i < THREADS; i++) {
+            const uint64_t ns = (round % 2 ? i + 1 : THREADS - i) * MPQ_MS / (THREADS + 1);
+            CHECK_STATUS(mpq_nack_delayed(consumer, items[i].seq, items[i].token, true, ns, &error),
+                         MPQ_OK, error);
+        }
+        pthread_barrier_wait(&barrier);
+    }
+    CHECK(timed_out < 2 * THREADS * ROUNDS);
+    end();
+}
+
+static void *peek_one_per_round(void *unused)
+{
+    const struct mpq_call call = FOREVER;
+    for (unsigned round = 0; round < ROUNDS; round++) {
+        struct mpq_error error;
+        struct mpq_item item;
+        pthread_barrier_wait(&barrier);
+        while (mpq_consumer_peek(consumer, &item, &error) != MPQ_OK)
+            CHECK_STATUS(mpq_reserve_wait(consumer, &call, &error), MPQ_OK, error);
+        mpq_segment_release(item.segment);
+        pthread_barrier_wait(&barrier);
+    }
+    return unused;
+}
+
+static void one_item_reaches_every_peeking_thread_and_the_descriptor(void)
+{
+    struct mpq_error error;
+    struct pollfd ready = {.events = POLLIN};
+    start(0, peek_one_per_round);
+    CHECK_STATUS(mpq_consumer_fd(consumer, &ready.fd, &error), MPQ_OK, error);
+    for (unsigned round = 0; round < ROUNDS; round++) {
+        pthread_barrier_wait(&barrier);
+        let_them_fall_asleep(&queue->control->items_waiting);
+        put_empty(1);
+        pthread_barrier_wait(&barrier);
+        CHECK(poll(&ready, 1, -1) == 1);
+        const struct mpq_item item = reserve_ok(consumer);
+        ack_ok(consumer, &item);
+    }
+    end();
+}
+
 static void *put_one_per_round(void *unused)
 {
     for (unsigned round = 0; round < ROUNDS; round++) {
@@ -143,6 +215,8 @@ static void one_commit_of_acks_reaches_every_blocked_producer(void)
 int main(void)
 {
     RUN(one_batch_reaches_every_waiting_thread);
+    RUN(each_retry_wakes_one_thread_when_it_is_due);
+    RUN(one_item_reaches_every_peeking_thread_and_the_descriptor);
     RUN(one_commit_of_acks_reaches_every_blocked_producer);
     return 0;
 }
