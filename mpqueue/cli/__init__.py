@@ -60,6 +60,7 @@ def _dispatch(words: list[str]) -> int:
 
 def _report_errors(command: Callable[[], int]) -> int:
     try:
+        output.prepare_stdout()
         code = command()
         sys.stdout.flush()
     except BrokenPipeError:

@@ -38,6 +38,28 @@ def test_a_failed_sync_is_reported_and_acks_nothing(
         assert len(queue) == 1
 
 
+@pytest.mark.parametrize("named", [True, False])
+def test_nothing_is_acked_into_a_file_that_was_deleted(
+    spool: Path, tmp_path: Path, named: bool
+) -> None:
+    argv = [sys.executable, "-m", "mpqueue", "exec", spool, "--until-empty", "--"]
+    with mpqueue.Queue(spool) as queue, (tmp_path / "out").open("w") as out:
+        queue.put(b"job")
+        if not named:
+            os.unlink(out.name)
+        done = forked.run([*argv, "sh", "-c", "rm -f out; cat"], stdout=out, cwd=tmp_path)
+        assert (done.returncode, len(queue)) == ((74, 1) if named else (0, 0))
+
+
+def test_stderr_does_not_overwrite_the_output(spool: Path, tmp_path: Path) -> None:
+    argv = [sys.executable, "-m", "mpqueue", "exec", spool, "--until-empty", "--", "cat"]
+    path = tmp_path / "out"
+    with mpqueue.Queue(spool) as queue, path.open("w") as out, path.open("w") as errors:
+        queue.put(b"job")
+        forked.run(argv, stdout=out, stderr=errors, cwd=tmp_path, check=True)
+    assert path.read_text().startswith("job\n")
+
+
 def test_a_symbolic_link_is_refused(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("target")
     with pytest.raises(exit_codes.UsageError, match="symbolic link"):

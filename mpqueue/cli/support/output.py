@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -73,11 +74,31 @@ def attribute_errors_to(name: str) -> Iterator[None]:
         raise OSError(error.errno, error.strerror, name) from error
 
 
+_stdout_had_name = False  # A parent process may capture stdout in a file that never had a name.
+
+
+def prepare_stdout() -> None:
+    """Guard a regular file on stdout against being deleted unnoticed, or overwritten by stderr."""
+    global _stdout_had_name
+    with contextlib.suppress(OSError):
+        status = os.fstat(1)
+        _stdout_had_name = stat.S_ISREG(status.st_mode) and status.st_nlink > 0
+        if _stdout_had_name and os.path.sameopenfile(1, 2):
+            os.dup2(1, 2)  # After `>file 2>file`, each descriptor would have its own offset.
+
+
+def _require_stdout_name() -> None:
+    if _stdout_had_name and not os.fstat(1).st_nlink:
+        text = "the file was deleted, so further output would be lost; run the command again"
+        raise OSError(errno.ESTALE, text, "stdout")
+
+
 def sync_stdout() -> None:
     """Flush stdout, and make the output durable if it is redirected to a file."""
     sys.stdout.flush()
     if stdout_is_file():
         os.fsync(sys.stdout.fileno())
+        _require_stdout_name()
 
 
 def append_to_stdout(chunks: Iterable[bytes]) -> None:
@@ -92,6 +113,7 @@ def append_to_stdout(chunks: Iterable[bytes]) -> None:
             before = done
             while done < before + len(chunk):
                 done += os.write(descriptor, memoryview(chunk)[done - before :])
+        _require_stdout_name()
     except OSError:
         with contextlib.suppress(OSError):
             if os.fstat(descriptor).st_size == os.lseek(descriptor, 0, os.SEEK_CUR) == start + done:

@@ -126,7 +126,7 @@ def test_an_item_is_not_dropped_as_a_duplicate_of_itself(
 ) -> None:
     form = options.split()[0]
     with mpqueue.Queue(keyed) as queue:
-        queue.put(b"1:one", key="1", headers={"order": "1"})
+        queue.put(b"1:one", key="1", headers={"order": "1"} if form == "--jsonl" else None)
         if source:
             with queue.consumer() as consumer:
                 consumer.reserve().dead_letter("failed")
