@@ -393,8 +393,10 @@ class Consumer(Generic[_T]):
 @disjoint_base
 class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
-    _in_block: bool
+    _blocks: int
     _outputs: set[str]
+    @property
+    def _acked(self) -> bool: ...
     @property
     def body(self) -> bytes:
         """The stored bytes. With views=True, this is a read-only memoryview at run time."""

@@ -114,6 +114,7 @@ class Inbox:
         self._keep = keep
         self._first_new = consumer.queue.stats().next_seq
         self._acked: list[_Acked] = []
+        self._enclosed: list[Item[Any]] = []  # Committed items that an outer block will settle.
         name = self._database.table(table)
         database.require_durable(self._database, allow_weak)
         self._table = self._database.create(
@@ -133,7 +134,8 @@ class Inbox:
     def once(self, item: Item[Any]) -> Iterator[bool]:
         """Run the block in a transaction, commit it, and then ack the item.
 
-        If the block raises, the transaction is rolled back and the item is nacked.
+        If the block raises, the transaction is rolled back and the item is nacked. Inside
+        `with item:` or another inbox's block, the ack is left to that outer block.
 
         Args:
             item: A reserved item.
@@ -183,6 +185,7 @@ class Inbox:
         try:
             if any(item.settled for item in held):
                 raise TransactionError("an item is already settled; pass only reserved items")
+            self._collect_enclosed()
             if len(self._acked) >= _PRUNE_EVERY:
                 # A poisoned queue cannot make acks durable, so the markers must be kept.
                 with contextlib.suppress(Poisoned):
@@ -197,7 +200,7 @@ class Inbox:
                         self._dead_letter(item)
                         held.remove(item)
                 for item in held:
-                    item._in_block = True
+                    item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
@@ -231,7 +234,10 @@ class Inbox:
         self.repeats += len(held) - len(fresh)
         settled = [item.seq for item in held if item.settled]
         for item in held:
-            if not item._rejected:
+            item._blocks -= 1
+            if item._blocks:
+                self._enclosed.append(item)
+            elif not item._rejected:
                 self._ack(item)
         if settled:
             raise TransactionError(
@@ -329,6 +335,18 @@ class Inbox:
             # The item will be redelivered, and its marker will then identify it as already
             # processed.
             return
+        self._record_ack(item)
+
+    def _collect_enclosed(self) -> None:
+        """Record the acks that outer blocks have made. A nacked item must keep its marker."""
+        items, self._enclosed = self._enclosed, []
+        for item in items:
+            if not item.settled:
+                self._enclosed.append(item)
+            elif item._acked:
+                self._record_ack(item)
+
+    def _record_ack(self, item: Item[Any]) -> None:
         key, name, seq = identity(item), item.id, item.seq
         original = name.startswith(self._consumer.queue.uuid) and name.endswith(f":{seq}")
         self._acked.append(_Acked(key, seq, key != name, original and seq >= self._first_new))
@@ -343,6 +361,7 @@ class Inbox:
             TransactionError: The connection is in a transaction.
             MpqueueError: `consumer.checkpoint()` failed.
         """
+        self._collect_enclosed()
         # Read the floor (the lowest unresolved sequence number) before the checkpoint, so that the
         # checkpoint makes every ack below the floor durable.
         now = self._consumer.queue.stats()

@@ -218,5 +218,5 @@ def forward(
             "To forward an item to several queues, make all of the calls inside `with item:`"
         )
     put(item, queue, body, part="", headers=headers, timeout=timeout)
-    if not item._in_block:
+    if not item._blocks:
         item.ack()

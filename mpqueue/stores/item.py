@@ -67,9 +67,8 @@ class StoreItem(Generic[T]):
         # The value of uncommitted.puts_started() when the `with` block began.
         self._puts_started = 0
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
-        self._rejected = self._in_block = (
-            False  # The caller tried to nack, release, requeue or dead-letter it.
-        )
+        self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
+        self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
         self._value: tuple[T] | None = None
         self.seq = seq
         """The sequence number of the item."""
@@ -104,7 +103,7 @@ class StoreItem(Generic[T]):
 
     @property
     def enqueued_at(self) -> float:
-        """The Unix time in seconds of the put, or of the last move to or from the dead letters."""
+        """The Unix time in seconds of the original put, or for a dead letter, of its move."""
         return self._entry.enqueued_at / 1e9
 
     @property
@@ -150,7 +149,7 @@ class StoreItem(Generic[T]):
         """
         if (delivery := self._delivery) is not None:
             delivery.started = True
-            if self._entry.extension and (entering or not self._in_block):
+            if self._entry.extension and (entering or not self._blocks):
                 delivery.owner = retries.owner()
                 delivery.extension = self._entry.extension
         return self._entry
@@ -220,6 +219,10 @@ class StoreItem(Generic[T]):
         """
         self._consumer._release(self, delay)
 
+    @property
+    def _acked(self) -> bool:
+        return self._delivery is not None and self._delivery.acked
+
     def _unreserve(self) -> None:
         """Undo the delivery. Do nothing if the item is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):
@@ -230,9 +233,10 @@ class StoreItem(Generic[T]):
         with self._consumer._lock:
             self._consumer._require(self)
         self._start(entering=True)
-        self._in_block = True
-        self._cancellations, self._interrupts = task_cancellations(), interrupts()
-        self._puts_started = uncommitted.puts_started()
+        if not self._blocks:
+            self._cancellations, self._interrupts = task_cancellations(), interrupts()
+            self._puts_started = uncommitted.puts_started()
+        self._blocks += 1
         try:
             refuse_yield()
         except UnsettledItem:
@@ -241,9 +245,12 @@ class StoreItem(Generic[T]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
+        self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
         if self._settled:
             return
         if kind is None and not self._rejected:
+            if self._blocks:
+                return
             canceled = task_cancellations() > self._cancellations and cancellation_is_shutdown()
             if canceled or interrupts() > self._interrupts:
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return

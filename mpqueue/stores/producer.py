@@ -341,13 +341,15 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bodies: Sequence[tuple[bytes, bytes]],
         timeout: float | None,
         also: Sequence[Op] = (),
-        moved: Entry | None = None,
+        *,
+        enqueued_at: int | None = None,
+        bounded: bool = True,
         hashes: Sequence[bytes | None] = (),
     ) -> Put:
         """Put (body, metadata) pairs and apply the operations `also` in the same commit.
 
-        `moved` is an entry that is being requeued. It keeps its original timestamp, and is accepted
-        even if the queue is full or sealed.
+        `enqueued_at` is a Unix time in nanoseconds, and defaults to now. If `bounded` is false, the
+        items are accepted even if the queue is full or sealed.
         """
         if len(bodies) > min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX):
             raise TooLarge(f"{self.path}: a batch of size {len(bodies)} can never fit; split it")
@@ -359,9 +361,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 )
         self._guard.check(self._state_lock, self._committing)
         self._check()  # In a forked child this changes self.epoch, which is used below.
-        now = time.time_ns() if moved is None else moved.enqueued_at
+        now = enqueued_at or time.time_ns()
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
-        put = self._claim(values, also, deadline_after(timeout), hashes, moved is None)
+        put = self._claim(values, also, deadline_after(timeout), hashes, bounded)
         try:
             self._finish(put)
         except BaseException as interrupt:  # Commit the put even if a signal handler raises.

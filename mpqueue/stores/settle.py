@@ -306,9 +306,17 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._require(item)
             self._begin_commit([item.seq])
         moved = entries.moved(item._entry, extension.pack_origin(item.id), metadata)
-        within = moved if to is self.queue else None
+        # An inbox recognizes an item by its ID and put time, so a redrive must restore that time.
+        original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
+        requeued = to is self.queue
         try:
-            to._put([(moved.body, moved.extension)], timeout, self._removal(item.seq), within)
+            to._put(
+                [(moved.body, moved.extension)],
+                timeout,
+                self._removal(item.seq),
+                enqueued_at=moved.enqueued_at if requeued else original,
+                bounded=not requeued,
+            )
         except BaseException as error:
             if getattr(error, "accepted", 0):  # A signal handler raised, but the commit succeeded.
                 item._settled = True

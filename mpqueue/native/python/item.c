@@ -188,7 +188,8 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->acked = 0;
     self->ext = self->on_drop = self->outputs = self->owner_task = NULL;
     self->owner_thread = 0;
-    self->rejected = self->started = self->in_block = 0;
+    self->rejected = self->started = 0;
+    self->blocks = 0;
     self->entered = (struct block_events){0};
     item_link(self);
     if (UNLIKELY(consumer->typed))
@@ -315,8 +316,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 {
     struct item_object *self = (struct item_object *)object;
     item_start(self, true);
-    self->in_block = 1;
-    self->entered = block_events(self->role->state);
+    if (LIKELY(self->blocks++ == 0))
+        self->entered = block_events(self->role->state);
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
@@ -338,6 +339,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
 static PyObject *item_exit(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
+    self->blocks -= self->blocks != 0; /* ExitStack.push() exits without entering. */
     if (self->settled)
         Py_RETURN_FALSE;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
@@ -365,6 +367,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         self->settled = 1;
         Py_RETURN_FALSE;
     }
+    if (UNLIKELY(self->blocks != 0))
+        Py_RETURN_FALSE;
     const int unfinished = block_is_unfinished(self->role->state, self->entered);
     if (UNLIKELY(unfinished)) {
         (void)item_abandon(self, MPQ_CAUSE_NONE);
@@ -684,8 +688,8 @@ static PyMemberDef item_members[] = {
     {"_on_drop", T_OBJECT_EX, offsetof(struct item_object, on_drop), 0,
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
-    {"_in_block", T_BOOL, offsetof(struct item_object, in_block), 0,
-     "Whether a `with` block will settle the item."},
+    {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The number of open blocks."},
+    {"_acked", T_BOOL, offsetof(struct item_object, acked), READONLY, "Whether an ack succeeded."},
     {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
     {NULL, 0, 0, 0, NULL},
 };

@@ -180,10 +180,10 @@ struct item_object {
     unsigned long owner_thread;
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
-    struct block_events entered; /* the counts when the `with` block was entered */
+    uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
+    struct block_events entered; /* the counts when the outermost block was entered */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
-    char in_block; /* a `with` block will settle the item */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */

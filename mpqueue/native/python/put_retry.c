@@ -66,7 +66,7 @@ int retry_key_refuse(struct state *state, PyObject *key, const char *path)
 void retry_owner_record(struct item_object *item, bool entering)
 {
     size_t length;
-    if ((item->in_block && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
+    if ((item->blocks && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
         return;
     struct state *state = item->role->state;
     const bool in_loop = may_run_loop(state);

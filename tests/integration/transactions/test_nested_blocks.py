@@ -1,0 +1,58 @@
+"""Only the outermost block acks an item, so a failure after an inner block causes a retry."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from mpqueue.inbox import Inbox
+from mpqueue.stores import MemoryStore, StoreQueue
+
+
+@pytest.fixture(params=["queue", "store"])
+def consumer(request: pytest.FixtureRequest, spool: Path) -> Iterator[Any]:
+    q: Any = mpqueue.Queue(spool) if request.param == "queue" else StoreQueue(MemoryStore())
+    with q, q.consumer() as consumer:
+        q.put(b"job")
+        yield consumer
+
+
+@pytest.fixture
+def inbox(consumer: Any, tmp_path: Path) -> Iterator[Inbox[bytes]]:
+    with closing(sqlite3.connect(tmp_path / "db")) as db:
+        db.execute("PRAGMA journal_mode=WAL")
+        yield Inbox(db, consumer)
+
+
+@pytest.mark.parametrize("nesting", ["item item", "item once", "once item"])
+def test_a_failure_after_the_inner_block_is_retried(
+    consumer: Any, inbox: Any, nesting: str
+) -> None:
+    for fails in True, False:
+        item = consumer.reserve(0)
+        outer, inner = (item if word == "item" else inbox.once(item) for word in nesting.split())
+        with suppress(ConnectionError), outer:
+            with inner:
+                pass
+            if fails:
+                raise ConnectionError
+        inbox.prune()
+        assert len(consumer.queue) == fails
+    assert inbox.fresh == inbox.pruned == ("once" in nesting)
+
+
+def test_a_dead_letter_keeps_the_marker_of_its_committed_effect(consumer: Any, inbox: Any) -> None:
+    with consumer.reserve(0) as item:
+        with inbox.once(item):
+            pass
+        item.dead_letter()
+    inbox.prune()
+    consumer.queue.dead.redrive()
+    with inbox.once(consumer.reserve(0)) as fresh:
+        assert not fresh
