@@ -192,6 +192,7 @@ _REFUSALS = (
     "FATAL: database",
 )
 """Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
+_IN_MAINTENANCE = "is not currently accepting connections"
 _NO_GREETING = (
     "connection timeout expired",
     "received invalid response",
@@ -527,7 +528,7 @@ class PostgresTables:
             text = _line(error)
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
-            if any(words in text for words in _REFUSALS):
+            if any(words in text for words in _REFUSALS) and _IN_MAINTENANCE not in text:
                 kind = SinkRefused if "FATAL: database" in text else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):
