@@ -368,6 +368,9 @@ class Reconciler:
         if current:
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
+            if found.last and found.last == saved.offset and not missing:
+                # As in verify(), the next run must compare the sink with this check.
+                receipt = getattr(self._sink, "receipt", 0) or receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
         return found, missing
 
