@@ -4,7 +4,8 @@ Repeating a write that timed out would fail in the same way forever. The next wr
 smaller. A single record cannot be divided, so a large one gets a longer timeout instead.
 
 A timeout is recognized by its duration and not by its error, because it can also come from a proxy,
-a server setting or an `exec:` command.
+a server setting or an `exec:` command. Writes also shrink if they keep failing quickly, because a
+proxy or server may limit the size of a request.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkUnavailable
 
 _SLOW_S = 1.0  # A write that fails after this long may have reached another program's timeout.
+_ASSUMED_TIMEOUT_S = 10.0  # This limits regrowth after failures that were not timeouts.
 _STEP = 4  # The factor by which a timeout reduces the size or extends the time.
 _MIN_GROWTH = 1.01  # Writes must also regrow if their duration does not depend on their size.
 _MIN_BYTES_PER_S = 1000  # This bounds the extended timeout, so that a stall is still detected.
@@ -26,7 +28,7 @@ _RECORD_OVERHEAD = 100
 
 
 class Pacer:
-    """Write to a sink. Batches are passed on unchanged until a write times out."""
+    """Write to a sink. Batches are passed on unchanged until writes time out or keep failing."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
@@ -35,6 +37,7 @@ class Pacer:
         self._failed_size = 0  # The limit is removed when it has regrown to this size.
         self._target_s = 0.0  # Writes grow quickly until they take this long.
         self._extended_s = 0.0  # The timeout for a single large record.
+        self._failing = False  # Whether the previous write failed.
 
     @property
     def is_limiting(self) -> bool:
@@ -57,6 +60,9 @@ class Pacer:
             took = monotonic() - began
             if took >= min(_SLOW_S, timeout_s):
                 self._shrink(sum(map(_size, records)), took)
+            elif self._failing:
+                self._shrink(sum(map(_size, records)), _ASSUMED_TIMEOUT_S)
+            self._failing = True
             if took >= timeout_s:
                 remedy = "increase --timeout"
                 if len(records) == 1:
@@ -67,6 +73,7 @@ class Pacer:
             raise
         finally:
             self._set_timeout(self._timeout_s)
+        self._failing = False
         if self.is_limiting:
             self._grow(sum(map(_size, records[:accepted])), monotonic() - began)
         return accepted
