@@ -429,8 +429,7 @@ class Forwarder:
     def _deliver(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
         consumer, (items, records) = feed.consumer, batch
         if done := reconciler.count_stored(records):
-            self.skipped += done
-            consumer.ack_many(items[:done])
+            self._skip(feed, reconciler, Batch(items[:done], records[:done]))
         while done < len(items):
             if accepted := self._write(reconciler, records[done:] if done else records):
                 self.sent += accepted
@@ -440,6 +439,28 @@ class Forwarder:
                 reconciler.withdraw(records[done].offset)
                 self._reject(feed, reconciler, items[done])
                 done += 1
+
+    def _skip(self, feed: Feed, reconciler: Reconciler, batch: Batch) -> None:
+        """Ack items that the sink offset covers, except those that the sink cannot have stored.
+
+        If the queue's disk was rolled back to a snapshot, an item may have been rejected since
+        then. The rollback has erased both its dead letter and its removal from the ledger.
+        """
+        exceeded_limit, done = getattr(self._sink, "_exceeded_limit", lambda record: None), 0
+        for number, record in enumerate(batch.records):
+            if reason := exceeded_limit(record):
+                self.skipped += number - done
+                feed.consumer.ack_many(batch.items[done:number])
+                self._note_refusal(record, reason)
+                reconciler.withdraw(record.offset)
+                self._reject(feed, reconciler, batch.items[number])
+                done = number + 1
+        self.skipped += len(batch.items) - done
+        feed.consumer.ack_many(batch.items[done:])
+
+    def _note_refusal(self, record: Record, reason: str) -> None:
+        self._refusal = reason
+        self._warn(f"{self._sink.name}: record {record.offset[1]}: {reason}")
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if feed.sequencer.reject(item, self._refusal):
@@ -461,8 +482,7 @@ class Forwarder:
             if accepted < 1:
                 raise SinkUnavailable("the sink accepted no records")
         except RecordRefused as error:
-            self._refusal = str(error)
-            self._warn(f"{self._sink.name}: record {records[0].offset[1]}: {error}")
+            self._note_refusal(records[0], str(error))
             return 0
         except SinkUnavailable:
             self._writes_failing = True

@@ -76,7 +76,7 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
 )
-from mpqueue.forward.url import combine, redacted, servers
+from mpqueue.forward.url import combine, redacted, servers, shared_login
 
 T = TypeVar("T")
 
@@ -120,6 +120,7 @@ class NatsSubject:
             parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
             for parts in listed
         ]
+        self._login = shared_login(listed)  # The client does not percent-decode a URL.
         self._options = options
         self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop
@@ -228,6 +229,7 @@ class NatsSubject:
                 error_cb=on_error,
                 closed_cb=stop_waiting,
                 name=self._subject,
+                **self._login,
             )
         except TimeoutError:
             raise SinkUnavailable(NO_GREETING) from None
@@ -751,19 +753,20 @@ class NatsSubject:
 
         Raise RecordRefused if the first record of the batch exceeds them.
         """
-        limit, bound = self._size_max
         for number, record in enumerate(batch):
-            size = message_size(record)
-            if size > limit:
-                reason = f"{len(record.body)} bytes and headers exceed {bound}, {limit}"
-            elif size - len(record.body) > _HEADERS_MAX:
-                reason = "the headers exceed 64 KiB as JSON; put large values into the body"
-            else:
-                continue
-            if number:
-                return batch[:number]
-            raise RecordRefused(reason)
+            if reason := self._exceeded_limit(record):
+                if number:
+                    return batch[:number]
+                raise RecordRefused(reason)
         return batch
+
+    def _exceeded_limit(self, record: Record) -> str | None:
+        (limit, bound), size = self._size_max, message_size(record)
+        if size > limit:
+            return f"{len(record.body)} bytes and headers exceed {bound}, {limit}"
+        if size - len(record.body) > _HEADERS_MAX:
+            return "the headers exceed 64 KiB as JSON; put large values into the body"
+        return None
 
     async def _note_ack(self, message: Any) -> None:
         batch_id, number = map(int, message.subject.split(".")[-2:])

@@ -121,9 +121,7 @@ class RedisStream:
             if len(body) > self._body_max:
                 if entries:
                     break
-                raise RecordRefused(
-                    f"a body of {len(body)} bytes is too large for Redis; raise proto-max-bulk-len"
-                )
+                raise RecordRefused(self._exceeded_limit(batch[0]))
             name = b"%d-%d" % (epoch, seq + 1)
             text = json.dumps(dict(headers)).encode() if headers else b""
             entries.append(_ENTRY % (len(name), name, len(body), body, len(text), text))
@@ -151,6 +149,11 @@ class RedisStream:
             self._client.close()
             self._client.connection_pool.disconnect()
             self._client = None
+
+    def _exceeded_limit(self, record: Record) -> str | None:
+        if (size := len(record.body)) > self._body_max:
+            return f"a body of {size} bytes is too large for Redis; raise proto-max-bulk-len"
+        return None
 
     def _check_writable(self) -> None:
         try:
