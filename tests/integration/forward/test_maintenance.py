@@ -1,0 +1,91 @@
+"""Routine operations and common server settings neither lose items nor stop the forwarder."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing, contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+import mpqueue
+from brokers import Broker, Nats, Postgres
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, broker, forward_once, run_server
+from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
+from test_final_checks import after_the_first_batch
+
+__all__ = ["broker", "forward_once"]  # fixtures
+
+server = contextmanager(run_server)
+
+
+@pytest.mark.parametrize("broker", ["redis", "nats"], indirect=True)
+def test_a_disk_snapshot_does_not_ack_an_item_that_was_later_rejected(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, snapshot = open_queue(segment_size=16 << 20), tmp_path / "snapshot"
+    q.put_many([b"x"] * 600 + [bytes(broker.too_large), b"x"])
+    with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
+        forward_once(broker.url, "--create", code=9)
+    forward_once(broker.url, path=snapshot, code=9)
+    with mpqueue.Queue(snapshot) as restored:
+        assert (len(restored), len(restored.dead)) == (0, 1)
+    assert bodies(broker, q) == [b"x"] * 601
+    mpqueue.destroy(snapshot)
+
+
+def test_nats_can_restart_after_the_final_check_has_seen_a_purge(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def purge() -> None:
+        nats.call(lambda js: js.purge_stream("mpq"))
+
+    open_queue().put(b"x")
+    with server("nats") as nats:
+        with after_the_first_batch(purge, terminate=True):
+            forward_once(nats.url, "--create", code=143)
+        nats.kill()
+        nats.start()
+        assert "0 resent" in forward_once(nats.url)
+
+
+@pytest.mark.parametrize("user", ["me:", ""], ids=["password", "token"])
+def test_nats_credentials_are_percent_decoded(
+    open_queue: OpenQueue, forward_once: ForwardOnce, user: str
+) -> None:
+    class Protected(Nats):
+        arguments = ("--user", "me", "--pass", "a+b") if user else ("--auth", "a+b")
+        credentials = f"{user}a+b"
+
+    open_queue().put(b"x")
+    with server("nats", Protected) as nats:
+        assert "1 sent" in forward_once(nats.url.replace("//", f"//{user}a%2Bb@"), "--create")
+
+
+@pytest.mark.parametrize("broker", ["nats"], indirect=True)
+def test_a_tls_url_never_uses_plaintext(
+    broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"x")
+    assert "secure" in forward_once(broker.url.replace("nats:", "tls:"), "--create", code=74)
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_a_database_that_is_closed_for_maintenance_is_retried(
+    broker: Postgres, open_queue: OpenQueue
+) -> None:
+    q = open_queue()
+    for name, error in (("template0", SinkUnavailable), ("absent", SinkRefused)):
+        sink = open_sink(broker.url.replace("///postgres", f"///{name}"))
+        with closing(sink), pytest.raises(error, match=name):
+            Forwarder(q, sink).check()
+
+
+def test_a_backlog_passes_a_limit_on_the_size_of_a_request(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put_many([b"x" * 4000] * 600, atomic=False)
+    with mock.patch("mpqueue._util.backoff.Backoff.next", side_effect=[0] * 10):
+        assert "600 sent" in forward_once("exec:test $(wc -c) -le 1048576")
