@@ -27,16 +27,16 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from threading import get_ident
 from traceback import walk_stack
 from types import CodeType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from mpqueue._core import unwinding
 from mpqueue._core.iteration import ack_on_read
 from mpqueue._core.task_flow import TaskFlow, Verdict
+from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks, interrupts
 from mpqueue._util import call_stack, log, uncommitted
@@ -70,6 +70,14 @@ NOT_ITS_OWN = (
     "the unfinished items belong to other threads. Nothing was acked. Call task_done() only after "
     "get() has returned, or call task_done(value) to finish an item that another thread got"
 )
+_UNFINISHED_ADVICE = (
+    "Call task_done() for every finished item, including a sentinel that stops a worker, or open "
+    "the queue with auto_ack=True"
+)
+_INTERRUPTED_ADVICE = (
+    "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
+    "unfinished. To stop at a sentinel, use break or return"
+)
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -88,75 +96,11 @@ def _application_stack() -> set[int]:
     return {id(frame.f_code) for frame, _ in walk_stack(sys._getframe()) if is_application(frame)}
 
 
-@dataclass(slots=True, eq=False)
-class _Delivery:
-    item: Any
-    thread: int  # The thread that called get().
-    number: int  # The value of Tasks.delivered after this delivery.
-
-
 class _PerThread(threading.local):
     # The application's functions that were on the stack when this thread's last get() raised an
     # exception. It is None if that get() succeeded.
     failed_get: set[int] | None = None
     interrupts: int | None = None  # The value of interrupts() when the thread's last get() ended.
-
-
-class _Call(NamedTuple):
-    """A task_done() call without an argument."""
-
-    thread: int
-    delivered: int  # The value of Tasks.delivered at the time of the call.
-    failure: str | None  # The type of the ordinary exception that was propagating.
-    interrupted: bool = False  # Whether an exit or a cancellation was propagating.
-
-
-def _failed_items(deliveries: list[_Delivery], calls: list[_Call]) -> dict[Any, str]:
-    """Return the items that may have failed, each with the reason for dead-lettering it.
-
-    `calls` are the task_done() calls without an argument, some of which were made during an
-    exception. If every thread alternated between get() and task_done(), each such failure belongs
-    to the item that the thread got last. Otherwise, a failure could belong to any item, so all
-    items are returned.
-    """
-    failure = next((call.failure for call in calls if call.failure), None)
-    if failure is None:
-        return {}
-    deliveries = sorted(deliveries, key=lambda each: (each.thread, each.number))
-    calls = sorted(calls, key=lambda call: call.thread)
-    failed, previous = {}, _Call(0, 0, None)
-    for delivery, call in zip(deliveries, calls, strict=True):
-        after = previous.delivered if previous.thread == call.thread else 0
-        if delivery.thread != call.thread or not after < delivery.number <= call.delivered:
-            reason = (
-                f"{_reason(failure)} for this item or another one in progress; call "
-                "task_done(value) to identify the item"
-            )
-            return {each.item: reason for each in deliveries}
-        if call.failure:
-            failed[delivery.item] = _reason(call.failure)
-        previous = call
-    return failed
-
-
-def _reason(failure: str) -> str:
-    return f"{failure} was raised before task_done()"
-
-
-def _choose(same: list[_Delivery]) -> _Delivery:
-    """Choose the delivery that task_done(value) refers to when several share that value.
-
-    Prefer a delivery to the calling thread, and then one that is still in flight.
-    """
-    candidates = [each for each in same if each.thread == get_ident()] or same
-    chosen = min(candidates, key=lambda each: each.item.settled)
-    # An item whose lease expired can have several deliveries here, and it is unknown which one each
-    # caller is finishing. Give all of them the chosen delivery's Item object, so that no
-    # task_done() call fails because it was matched with the expired delivery.
-    for each in candidates:
-        if each.item.seq == chosen.item.seq:
-            each.item = chosen.item
-    return chosen
 
 
 def _out_of_space(queue: StdlibMixin[Any]) -> bool:
@@ -175,7 +119,7 @@ class Tasks(FastTasks):
         self.consumer = consumer
         self.delivered = 0
         self.finished = 0
-        self._deferred_calls: list[_Call] = []
+        self._deferred_calls: list[Call] = []
         self._path = consumer.queue.path
         self._pid = os.getpid()
         self._lease = lease_timeout or math.inf
@@ -183,7 +127,7 @@ class Tasks(FastTasks):
         self._balanced = threading.Condition(self._lock)
         # The unfinished deliveries, keyed by the id() of their value. Each item keeps its value
         # alive, so Python cannot reuse an id() while it is a key here.
-        self._by_value: dict[int, list[_Delivery]] = {}
+        self._by_value: dict[int, list[Delivery]] = {}
         self._latest: dict[int, Any] = {}  # The most recent delivery of each seq.
         # While only one item is unfinished, its delivery is stored here as (item, thread, number)
         # instead of in `_by_value` and `_latest`. This makes processing one item at a time much
@@ -252,10 +196,10 @@ class Tasks(FastTasks):
         unacked = self._count + len(self._interrupted)
         if unacked and sys.exception() is None:
             self._pid = 0  # Warn only once.
+            advice = _INTERRUPTED_ADVICE if self._interrupted else _UNFINISHED_ADVICE
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
-                "the next consumer will receive again. Call task_done() for every finished item, "
-                "including a sentinel that stops a worker, or open the queue with auto_ack=True"
+                f"the next consumer will receive again. {advice}"
             )
 
     @property
@@ -342,7 +286,7 @@ class Tasks(FastTasks):
             self._sole = item, thread, number
         else:
             self._index_sole()
-            self._index(_Delivery(item, thread, number))
+            self._index(Delivery(item, thread, number))
 
     def _enter_fast_path(self, stack: call_stack.Stack) -> None:
         """Let the C code handle this thread's next get() and task_done(), if that is safe.
@@ -415,7 +359,7 @@ class Tasks(FastTasks):
         if (owed := self._owed.pop(thread, 0)) > 1:
             self._owed[thread] = owed - 1
 
-    def _index(self, delivery: _Delivery) -> None:
+    def _index(self, delivery: Delivery) -> None:
         self._owed[delivery.thread] = self._owed.get(delivery.thread, 0) + 1
         self._latest[delivery.item.seq] = delivery.item
         self._by_value.setdefault(id(delivery.item.value), []).append(delivery)
@@ -423,7 +367,7 @@ class Tasks(FastTasks):
     def _index_sole(self) -> None:
         sole, self._sole = self._sole, None
         if sole is not None:
-            self._index(_Delivery(*sole))
+            self._index(Delivery(*sole))
 
     def _reserve(self, queue: StdlibMixin[Any], timeout: float | None) -> Any:
         """Reserve an item, waiting up to `timeout` seconds, while limiting the unacked items.
@@ -483,6 +427,8 @@ class Tasks(FastTasks):
             # exactly one item. With several items, the put may belong to another one.
             if simple or (found is None and self._owed.get(thread) == 1):
                 uncommitted.refuse_uncommitted(self._puts_started[thread])
+            elif found is None and value is not ...:
+                uncommitted.record_unchecked_ack()
             if sole and simple and (value is ... or value is sole[0].value):
                 self._sole, self._count = None, 0
                 items, failed = [sole[0]], None
@@ -517,11 +463,11 @@ class Tasks(FastTasks):
         if value is ... and self._follows_failed_get():
             raise ValueError(NOT_ITS_OWN)
         if found is None or not found.count(-1):
-            call = _Call(get_ident(), self.delivered, None)
+            call = Call(get_ident(), self.delivered, None)
         elif issubclass(found.kind, Exception):
-            call = _Call(found.thread, self.delivered, found.kind.__name__)
+            call = Call(found.thread, self.delivered, found.kind.__name__)
         else:
-            call = _Call(found.thread, self.delivered, None, interrupted=True)
+            call = Call(found.thread, self.delivered, None, interrupted=True)
         items, failed, calls = [], {}, self._deferred_calls
         if value is ...:
             if not calls:
@@ -531,7 +477,7 @@ class Tasks(FastTasks):
         elif call.interrupted:
             self._hold([self._remove(value)])
         elif call.failure:
-            failed[self._remove(value)] = _reason(call.failure)
+            failed[self._remove(value)] = reason_for(call.failure)
         else:
             items.append(self._remove(value))
         if len(calls) == self._count:
@@ -540,7 +486,7 @@ class Tasks(FastTasks):
             if any(each.interrupted for each in calls):
                 self._hold([each.item for each in rest])
             else:
-                failed |= _failed_items(rest, calls)
+                failed |= failed_items(rest, calls)
                 items += [each.item for each in rest if each.item not in failed]
             calls.clear()
             self._by_value.clear()
@@ -595,8 +541,8 @@ class Tasks(FastTasks):
             )
         # Several items can have the same object as their value, such as None, and it does not
         # matter which of them is acked. Take the first one. If it is no longer in flight because
-        # its lease has expired, let _choose() look for a better one.
-        delivery = _choose(same) if len(same) > 1 and same[0].item.settled else same[0]
+        # its lease has expired, let choose() look for a better one.
+        delivery = choose(same) if len(same) > 1 and same[0].item.settled else same[0]
         same.remove(delivery)
         self._reduce_owed(delivery.thread)
         item, seq = delivery.item, delivery.item.seq

@@ -42,6 +42,13 @@ class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
     """
 
     prune_at = _PRUNE_MIN
+    overtaken = 0  # The key of a put that was unfinished when the caller acked an item.
+
+    def is_suspended(self) -> bool:
+        """Return whether the put `overtaken` is still unfinished. If it is not, forget it."""
+        if not ((entry := self.get(self.overtaken)) and entry[1]()):
+            self.overtaken = 0
+        return bool(self.overtaken)
 
     def prune(self) -> None:
         """Forget the finished puts."""
@@ -137,14 +144,25 @@ def _is_canceled(number: int) -> bool:
     return False
 
 
+def record_unchecked_ack() -> None:
+    """Suspend the caller's checks for as long as one of its current puts is unfinished.
+
+    That put may contain the work of the acked item. Raising UnsettledItem for a later item would
+    abort the put, and so cause the loss that the check is meant to prevent.
+    """
+    if puts_started() and not (puts := _own_puts()).is_suspended():
+        unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())
+        puts.overtaken = next(unfinished, 0)
+
+
 def refuse_uncommitted(before: int) -> None:
     """Raise UnsettledItem if a put that the caller started since `before` is unfinished.
 
     `before` is the value that `puts_started()` returned when the item was received.
     """
-    if puts_started() == before:
+    if puts_started() == before or (puts := _own_puts()).is_suspended():
         return
-    for number, is_unfinished, (cause, remedy) in reversed(list(_own_puts().values())):
+    for number, is_unfinished, (cause, remedy) in reversed(list(puts.values())):
         if number <= before:
             return
         if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):

@@ -99,9 +99,12 @@ def test_task_done_allows_the_batch_of_another_item(spool: Path, out: mpqueue.Qu
         first, second = queue.get(), queue.get()
         batch.append(second)
         queue.task_done(first)
+        batch.commit()
+        another = out.batch()
+        another.append(second)
         with pytest.raises(mpqueue.UnsettledItem, match="commit"):
             queue.task_done(second)
-        batch.commit()
+        another.commit()
         queue.task_done(second)
         assert len(queue) == 0
 
@@ -202,8 +205,8 @@ def test_an_append_in_an_awaited_thread_needs_the_commit(source: Any, out: mpque
 def test_a_get_in_an_awaited_thread_belongs_to_the_task(spool: Path, out: mpqueue.Queue) -> None:
     async def main() -> None:
         first, second = await asyncio.to_thread(queue.get), await asyncio.to_thread(queue.get)
-        batch.append(second)
         queue.task_done(first)
+        batch.append(second)
         with pytest.raises(mpqueue.UnsettledItem, match="Commit"):
             queue.task_done()
         assert len(queue) == 1
@@ -238,3 +241,16 @@ def test_a_silent_exception_does_not_discard_a_batch_silently(
             batch.append(b"item")
             raise error
         assert len(q) == 0
+
+
+def test_the_check_does_not_discard_the_work_of_acked_items(
+    spool: Path, out: mpqueue.Queue
+) -> None:
+    with mpqueue.Queue(spool) as q:
+        q.put_many([b"job %d" % number for number in range(4)])
+        with out.batch() as batch:
+            for size in 3, 1:
+                for value in [q.get() for _ in range(size)]:
+                    batch.append(value)
+                    q.task_done(value)
+        assert (len(q), len(out)) == (0, 4)

@@ -1,0 +1,74 @@
+"""Match task_done() calls with the deliveries that they finish."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from threading import get_ident
+from typing import Any, NamedTuple
+
+
+@dataclass(slots=True, eq=False)
+class Delivery:
+    """An item that get() has returned."""
+
+    item: Any
+    thread: int  # The thread that called get().
+    number: int  # The value of Tasks.delivered after this delivery.
+
+
+class Call(NamedTuple):
+    """A task_done() call without an argument."""
+
+    thread: int
+    delivered: int  # The value of Tasks.delivered at the time of the call.
+    failure: str | None  # The type of the ordinary exception that was propagating.
+    interrupted: bool = False  # Whether an exit or a cancellation was propagating.
+
+
+def failed_items(deliveries: list[Delivery], calls: list[Call]) -> dict[Any, str]:
+    """Return the items that may have failed, each with the reason for dead-lettering it.
+
+    `calls` are the task_done() calls without an argument, some of which were made during an
+    exception. If every thread alternated between get() and task_done(), each such failure belongs
+    to the item that the thread got last. Otherwise, a failure could belong to any item, so all
+    items are returned.
+    """
+    failure = next((call.failure for call in calls if call.failure), None)
+    if failure is None:
+        return {}
+    deliveries = sorted(deliveries, key=lambda each: (each.thread, each.number))
+    calls = sorted(calls, key=lambda call: call.thread)
+    failed, previous = {}, Call(0, 0, None)
+    for delivery, call in zip(deliveries, calls, strict=True):
+        after = previous.delivered if previous.thread == call.thread else 0
+        if delivery.thread != call.thread or not after < delivery.number <= call.delivered:
+            reason = (
+                f"{reason_for(failure)} for this item or another one in progress; call "
+                "task_done(value) to identify the item"
+            )
+            return {each.item: reason for each in deliveries}
+        if call.failure:
+            failed[delivery.item] = reason_for(call.failure)
+        previous = call
+    return failed
+
+
+def reason_for(failure: str) -> str:
+    """Return the dead-letter reason for the name of an exception type."""
+    return f"{failure} was raised before task_done()"
+
+
+def choose(same: list[Delivery]) -> Delivery:
+    """Choose the delivery that task_done(value) refers to when several share that value.
+
+    Prefer a delivery to the calling thread, and then one that is still in flight.
+    """
+    candidates = [each for each in same if each.thread == get_ident()] or same
+    chosen = min(candidates, key=lambda each: each.item.settled)
+    # An item whose lease expired can have several deliveries here, and it is unknown which one each
+    # caller is finishing. Give all of them the chosen delivery's Item object, so that no
+    # task_done() call fails because it was matched with the expired delivery.
+    for each in candidates:
+        if each.item.seq == chosen.item.seq:
+            each.item = chosen.item
+    return chosen
