@@ -199,6 +199,9 @@ class Inbox:
                     elif self._is_incomplete(item):
                         self._dead_letter(item)
                         held.remove(item)
+                        continue
+                    if item._blocks:
+                        self._refuse_second_block(item)
                 for item in held:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
@@ -217,7 +220,13 @@ class Inbox:
                             "items stay queued; catch the exception outside the block"
                         )
                     uncommitted.refuse_uncommitted(before)
-                if 0 < pending.reached < len(pending):
+                ended_early = 0 < pending.reached < len(pending)
+                if ended_early and any(item._acked for item in held):
+                    # The effects of the acked items must be committed, so return only the rest.
+                    for item in pending[pending.reached - 1 :]:
+                        if not item.settled:
+                            item.release()
+                elif ended_early:
                     raise UnsettledItem(
                         f"the loop over once_many() ended at item {pending.reached} of "
                         f"{len(pending)}, so the transaction was rolled back and the items stay "
@@ -285,6 +294,19 @@ class Inbox:
         )
         marked_at = max(time.time(), enqueued_at)
         return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1
+
+    def _refuse_second_block(self, item: Item[Any]) -> None:
+        """Raise if this delivery has already used its marker, which would skip this block."""
+        # The time tells this marker from the item's markers in other databases.
+        sql = f"SELECT marked_at FROM {self._table} WHERE queue = ? AND id = ?"
+        marker = f"{self._table}@{self._database.read(sql, self._key(item))}"
+        used = getattr(item, "_outputs", set[str]())
+        if marker in used:
+            raise TransactionError(
+                f"item {item.id} already had a block in the inbox table {self._table}, so this one "
+                "would be skipped as a duplicate; give each step an Inbox with its own table"
+            )
+        item._outputs = used | {marker}
 
     def _delete_marker(self, item: Item[Any]) -> None:
         self._database.run(f"DELETE FROM {self._table} WHERE queue = ? AND id = ?", self._key(item))

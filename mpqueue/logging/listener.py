@@ -72,7 +72,8 @@ class QueueListener(logging.handlers.QueueListener):
         ValueError: `max_attempts` is less than 1.
 
     Example:
-        >>> with QueueListener("spool", logging.FileHandler("app.log")):  # doctest: +SKIP
+        >>> from logging.handlers import WatchedFileHandler
+        >>> with QueueListener("spool", WatchedFileHandler("app.log")):  # doctest: +SKIP
         ...     run_application()
     """
 

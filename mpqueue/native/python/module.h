@@ -172,7 +172,7 @@ struct item_object {
     PyObject *on_drop;
     /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
-     * queue and `part` argument. */
+     * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
     PyObject *outputs;
     /* For an item with a deduplication key, the owner is the code that is processing it: either a
      * weak reference to an asyncio task, or a thread. The unused field is zero. */

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import mpqueue
-from mpqueue.inbox import Inbox
+from mpqueue.inbox import Inbox, TransactionError
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -56,3 +56,34 @@ def test_a_dead_letter_keeps_the_marker_of_its_committed_effect(consumer: Any, i
     consumer.queue.dead.redrive()
     with inbox.once(consumer.reserve(0)) as fresh:
         assert not fresh
+
+
+def test_a_second_block_for_the_same_table_is_refused(consumer: Any, inbox: Any) -> None:
+    for _ in range(2):  # The first block of the retry is not fresh.
+        with pytest.raises(TransactionError, match="own table"), consumer.reserve(0) as item:
+            for _ in range(2):
+                with inbox.once(item):
+                    pass
+    assert (len(consumer.queue), inbox.fresh) == (1, 1)
+
+
+def test_one_delivery_can_use_two_databases(consumer: Any, inbox: Any, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "other")) as db, consumer.reserve(0) as item:
+        db.execute("PRAGMA journal_mode=WAL")
+        for each in inbox, Inbox(db, consumer):
+            with each.once(item) as fresh:
+                assert fresh
+    assert len(consumer.queue) == 0
+
+
+def test_leaving_a_loop_early_commits_only_the_acked_items(consumer: Any, inbox: Any) -> None:
+    consumer.queue.put_many([b"stop", b"last"])
+    error = pytest.raises(TransactionError, match="was committed")
+    with error, inbox.once_many(consumer.reserve_many(3)) as fresh:
+        for item in fresh:
+            if item.body == b"stop":
+                break
+            item.ack()
+    with inbox.once_many(consumer.reserve_many(3)) as fresh:
+        assert [item.body for item in fresh] == [b"stop", b"last"]
+    assert inbox.fresh == 3
