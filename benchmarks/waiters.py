@@ -19,7 +19,7 @@ CAPACITY = 100
 PAUSE = 0.001  # the seconds between two puts, and the duration of a job
 
 
-def _cpu_per_item(path: Path, threads: int, items: int) -> float:
+def _cpu_per_item(path: Path, threads: int, items: int, delay: float | None = None) -> float:
     """Return the consumer's CPU time per item in microseconds, when items arrive slowly."""
     mpqueue: Any = load("mpqueue")
     start = harness.CONTEXT.Event()
@@ -27,7 +27,7 @@ def _cpu_per_item(path: Path, threads: int, items: int) -> float:
     def produce() -> None:
         start.wait()
         for _ in range(items):
-            q.put(BODY)
+            q.put(BODY, delay=delay)
             time.sleep(PAUSE)
         q.seal()
 
@@ -93,11 +93,13 @@ def _full_standard(items: int) -> float:
 def measure(options: harness.Options) -> Sequence[harness.Report]:
     """Report both kinds of waiting."""
     path, items = options.directory / "waiters", int(options.seconds / PAUSE)
-    one, many = [], []
+    one, many, delayed = [], [], []
     rows = {name: harness.Row(name, []) for name in ("group", "none", "multiprocessing.Queue")}
     for _ in range(options.rounds):
         one.append(_cpu_per_item(path, 1, items))
         many.append(_cpu_per_item(path, WAITERS, items))
+        alone, together = (_cpu_per_item(path, n, items, delay=0.02) for n in (1, WAITERS))
+        delayed.append(together / alone)
         for durability in "group", "none":
             rows[durability].rates.append(_full_mpqueue(path, durability, items))
         rows["multiprocessing.Queue"].rates.append(_full_standard(items))
@@ -107,6 +109,7 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
         harness.Metric("waiters/threads/1", "1 waiting thread", one, "us"),
         harness.Metric("waiters/threads/64", f"{WAITERS} waiting threads", many, "us"),
         harness.Metric("waiters/threads", f"{WAITERS} threads relative to 1", ratios, "x"),
+        harness.Metric("waiters/threads/delayed", "the same for delayed items", delayed, "x"),
     ]
     full = harness.Report(f"{WAITERS} producers blocked on a full queue, jobs of 1 ms")
     full.rows = list(rows.values())
