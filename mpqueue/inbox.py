@@ -184,7 +184,10 @@ class Inbox:
         fresh: dict[str, Item[T]] = {}
         try:
             if any(item.settled for item in held):
-                raise TransactionError("an item is already settled; pass only reserved items")
+                raise TransactionError(
+                    "an item is already settled; pass only reserved items. To use several inboxes "
+                    "for one item, put their blocks inside `with item:`"
+                )
             self._collect_enclosed()
             if len(self._acked) >= _PRUNE_EVERY:
                 # A poisoned queue cannot make acks durable, so the markers must be kept.
