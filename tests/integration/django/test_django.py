@@ -87,7 +87,6 @@ class Site(Project):
         return _lines(self.run("python script.py").stdout)
 
     def work(self, options: str = "", status: int = 0) -> list[Any]:
-        # A pipe would receive only the output of successful attempts, so use a file.
         command = f"python manage.py mpqueue_work -j 1 --until-empty {options} >output"
         self.stderr = self.run(command, status).stderr
         return _lines((self.directory / "output").read_text())
@@ -157,7 +156,10 @@ def test_a_deferred_task_receives_its_context(site: Site, use_tz: bool) -> None:
 def test_outcomes_and_signals(site: Site) -> None:
     enqueued = site.python("trace_signals(); misbehave.enqueue('raise', 'crash', 'retry')")
     assert enqueued == [["enqueued", "READY", 0]]
-    assert site.work("--backoff none --initializer probe.tasks:trace_signals") == [
+    succeeded = site.work("--backoff none --initializer probe.tasks:trace_signals")
+    # The output of unsuccessful attempts goes to stderr.
+    failed = [json.loads(line) for line in site.stderr.splitlines() if line.startswith('["')]
+    assert failed + succeeded == [
         ["started", "RUNNING", 1],
         ["finished", "FAILED", 1, "KeyError"],
         ["started", "RUNNING", 2],
