@@ -54,6 +54,18 @@ def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
     return None if checked_key == key and digest != _digest(body, headers) else key
 
 
+def _sink_headers(
+    item_id: str, body: bytes, headers: Mapping[str, str], moved: bool
+) -> Mapping[str, str]:
+    """Return an item's headers for a reader that trusts `once-id` without checking it.
+
+    `moved` is true if the item's position no longer corresponds to its id.
+    """
+    if not moved and ONCE_ID not in headers:
+        return headers
+    return {**headers, ONCE_ID: _once_id(body, headers) or item_id}
+
+
 def _digest(body: bytes, headers: Mapping[str, str]) -> str:
     others = sorted(pair for pair in headers.items() if pair[0] not in (ONCE_ID, _CHECK))
     seed = _native.xxh64(json.dumps(others).encode()) if others else 0

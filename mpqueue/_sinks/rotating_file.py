@@ -78,7 +78,7 @@ from mpqueue._sinks.line_files import (
     read_head,
 )
 from mpqueue._util import descriptors, sector_record
-from mpqueue._util.linux import boot_id, inode_generation
+from mpqueue._util.linux import boot_id, descriptor_path, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
@@ -130,7 +130,7 @@ class RotatingFile:
                 file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
-            on_emptied: Is called if the file was emptied in place and no copy of it is found. It
+            on_emptied: Is called if the file was emptied or deleted and no copy of it is found. It
                 returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
             on_warning: Receives warnings for the operator.
@@ -226,7 +226,9 @@ class RotatingFile:
         """
         if os.path.isdir(os.path.dirname(self.path)):
             self._require_checkpoint()
-        if not self._resuming and not self._lost and os.path.exists(self.path):
+        if self._resuming or self._lost:
+            return
+        if os.path.exists(self.path) or (self._on_emptied and self.was_deleted()):
             self._follow()
 
     @property
@@ -241,11 +243,12 @@ class RotatingFile:
         return os.pread(fd, len(slot), offset) != slot
 
     def was_deleted(self) -> bool:
-        """Return whether the open file has entries, and was deleted without a visible copy."""
-        if self._lost or not self._size or os.fstat(self._fd).st_nlink:
+        """Return whether the open file was deleted without being renamed first."""
+        if self._file is None or self._file.closed or os.fstat(self._fd).st_nlink:
             return False
-        successor = descriptors.stat_first(self.path)  # _follow() checks a file that has data.
-        return not (successor and successor.st_size) and not self._has_complete_copy()
+        deleted = descriptor_path(self._fd) == f"{self.path} (deleted)"
+        successor = descriptors.stat_first(self.path)  # _adopt() checks a file that has data.
+        return deleted and not (successor and successor.st_size)
 
     def _require_checkpoint(self) -> None:
         if self.stale:
@@ -482,6 +485,8 @@ class RotatingFile:
         intact = original and self._has_tail(bytes_before(self._fd, self._end[0]))
         if intact and self._is_current_file():
             return
+        if self._on_emptied and self.was_deleted():  # No reader can open the original any more.
+            undecided, original, intact = True, False, False
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
             if intact or self._has_complete_copy():
                 # The current file is a new one, even if it starts with the same line.

@@ -51,7 +51,6 @@ class LinesFile:
         self.name = f"file {os.path.abspath(self._path)}"
         self._warn = options.on_warning
         self._allow_weak = options.allow_weak
-        self._reported_at: Offset | None = None  # The offset at the last warning of a deletion.
         self._file: RotatingFile | None = None
         self._queue = self._decrypted_from = ""
         self._acked: Callable[[], str | None]
@@ -117,28 +116,16 @@ class LinesFile:
     def _must_resend(self) -> bool:
         if (choice := self._acked()) is None:
             raise SinkRefused(
-                "the file was emptied and no readable copy is next to it, so unread lines may have "
-                "been lost. Pass --acked resend to send the acked items again, or --acked skip if "
-                "all lines were saved. To avoid this, rotate the file by renaming it"
+                "the file was emptied or deleted and no readable copy is next to it, so unread "
+                "lines may have been lost. Pass --acked resend to send the acked items again, or "
+                "--acked skip if all lines were saved. To avoid this, rename the file first"
             )
         return choice == "resend"
-
-    def _report_deletion(self, file: RotatingFile) -> None:
-        """Warn if the file was deleted. Its lines may have been read, so they are not resent."""
-        with suppress(OSError):
-            if file.position != self._reported_at and file.was_deleted():
-                self._reported_at = file.position
-                self._warn(
-                    f"{self.name}: the file was deleted and no readable copy is next to it, so any "
-                    "lines that were not read or saved elsewhere are lost; rotate the file by "
-                    "renaming it, and delete only rotated files"
-                )
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         if self._file is None:
             return None
-        self._report_deletion(self._file)
         try:
             self._file.refresh()
         except OSError as error:
@@ -151,7 +138,6 @@ class LinesFile:
             if self._file is None and self._has_checkpoint():
                 raise SinkUnavailable("a copy of this queue has started writing to the file")
             file = self._file or self._open_file()
-            self._report_deletion(file)
             file.write(
                 (each.offset, line(self._queue, each, self._decrypted_from)) for each in batch
             )
@@ -163,7 +149,11 @@ class LinesFile:
     def close(self) -> None:
         """Implement `Sink.close`."""
         if self._file is not None:
-            self._report_deletion(self._file)
+            # A deletion is visible only while the file is open. Record it for the next connection.
+            self._acked = lambda: None
+            with suppress(OSError, SinkRefused):
+                if self._file.was_deleted():
+                    self._file.refresh()
             self._file.close()
             self._file = None
 

@@ -444,11 +444,16 @@ class Forwarder:
         """Ack items that the sink offset covers, except those that the sink cannot have stored.
 
         If the queue's disk was rolled back to a snapshot, an item may have been rejected since
-        then. The rollback has erased both its dead letter and its removal from the ledger.
+        then. The rollback has erased both its dead letter and its removal from the ledger. The
+        sink is therefore asked for the reason, if any, for which it would reject each record.
         """
-        exceeded_limit, done = getattr(self._sink, "_exceeded_limit", lambda record: None), 0
-        for number, record in enumerate(batch.records):
-            if reason := exceeded_limit(record):
+        reasons: Sequence[str | None] = ()
+        recovered = batch.records[0].offset[0] < self._queue.stats().epoch
+        if recovered and hasattr(self._sink, "_rejections"):  # A rollback begins a new epoch.
+            reasons = self._sink._rejections(batch.records)
+        done = 0
+        for number, (record, reason) in enumerate(zip(batch.records, reasons, strict=False)):
+            if reason:
                 self.skipped += number - done
                 feed.consumer.ack_many(batch.items[done:number])
                 self._note_refusal(record, reason)

@@ -17,7 +17,7 @@ from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue.codecs.registry import decode_body
 from mpqueue.forward.record import Record
-from mpqueue.pipeline import ONCE_ID
+from mpqueue.pipeline import _sink_headers
 from mpqueue.reader.segment import list_segments, read_rolls
 
 
@@ -100,9 +100,9 @@ def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterato
                 continue
             if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
                 continue  # A delayed item is normally sent from a later position.
-            body, headers = decode_body(queue, found.body, found.id, found.seq), found.headers
-            if found.id != f"{queue.uuid}:{found.epoch}:{found.seq}":
-                headers = {ONCE_ID: found.id, **headers}
+            body = decode_body(queue, found.body, found.id, found.seq)
+            moved = found.id != f"{queue.uuid}:{found.epoch}:{found.seq}"
+            headers = _sink_headers(found.id, found.body, found.headers, moved)
             yield Record(offset, body, headers, found.enqueued_at)
 
 

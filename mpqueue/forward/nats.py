@@ -760,6 +760,9 @@ class NatsSubject:
                 raise RecordRefused(reason)
         return batch
 
+    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
+        return list(map(self._exceeded_limit, batch))
+
     def _exceeded_limit(self, record: Record) -> str | None:
         (limit, bound), size = self._size_max, message_size(record)
         if size > limit:

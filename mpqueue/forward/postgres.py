@@ -83,6 +83,7 @@ _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
+_IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
 _PLAIN = (
     b"NOT EXISTS (SELECT FROM pg_class "
     b"WHERE oid IN ('mpq_message'::regclass, 'mpq_source'::regclass) "
@@ -177,6 +178,7 @@ _END_OF_ROW = struct.Struct(">iiq")
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
+_SLOWEST_BYTES_PER_S = 10_000
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
@@ -422,6 +424,39 @@ class PostgresTables:
             self._session.close()
             self._session = None
 
+    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
+        """Return the reason for which the table rejects each record, or None if it does not.
+
+        A record without a row was either rejected or deleted by a reader. To find out which, this
+        method inserts the row in a transaction that it rolls back.
+        """
+        reasons: dict[Offset, str] = {}
+        # allow_weak accepts a user who cannot read the table.
+        with self._errors(), suppress(errors.InsufficientPrivilege):
+            with self._watchdog.limit():
+                bounds = [self._queue, *batch[0].offset, *batch[-1].offset]
+                stored = set(self._session.execute(f"SELECT epoch, seq {_IN_RANGE}", bounds))
+            if absent := [record for record in batch if record.offset not in stored]:
+                reasons = self._try_insert(absent)
+        return [reasons.get(record.offset) for record in batch]
+
+    def _try_insert(self, batch: Sequence[Record]) -> dict[Offset, str]:
+        # Sending the original batch may have needed more than the timeout. See `pacer`.
+        seconds = self.write_timeout + sum(map(len, map(_BODY, batch))) / _SLOWEST_BYTES_PER_S
+        try:
+            with self._watchdog.limit(seconds), self._session.transaction(force_rollback=True):
+                self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                with self._session.cursor().copy(_COPY) as copy:
+                    copy.write(_BEGIN + self._rows(batch) + _END)
+        except psycopg.Error as error:
+            if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
+                raise
+            if half := len(batch) // 2:
+                return self._try_insert(batch[:half]) | self._try_insert(batch[half:])
+            if error.diag.source_function != "ExecFindPartition":  # A reader dropped the partition.
+                return {batch[0].offset: f"{_line(error)} (a reader may already have this item)"}
+        return {}
+
     def _copy(self, batch: Sequence[Record], stored: set[Offset]) -> None:
         """Commit the batch and its offset. The records in `stored` already have a row."""
         new = [record for record in batch if record.offset not in stored] if stored else batch
@@ -501,8 +536,7 @@ class PostgresTables:
         """
         with self._watchdog.limit(self.write_timeout):
             rows = self._session.execute(
-                "SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 "
-                "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)",
+                f"SELECT epoch, seq, payload, extract(epoch FROM enqueued_at)::float8 {_IN_RANGE}",
                 [self._queue, *batch[0].offset, *batch[-1].offset],
             )
         found = {(epoch, seq): (payload, when) for epoch, seq, payload, when in rows}

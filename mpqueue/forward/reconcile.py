@@ -426,6 +426,17 @@ class Reconciler:
                 # is known to lack will not be resent.
                 overtaken = overtaken._replace(lost=overtaken.lost + file.state.missing)
                 self._skips_missing = bool(file.state.missing)
+            elif (hidden := file.state.missing - self.count_missing(found)) > 0:
+                # This sink's offset is beyond the missing records. It may have started after them.
+                problem = f"the previous sink lacked up to {count(hidden, 'acked item')}"
+                if (choice := self._choice(problem)) is None:
+                    raise SinkRefused(
+                        f"{self._queue.path}: {problem}, which this sink may never have received. "
+                        "To resend them, forward to the previous sink first. Otherwise, pass "
+                        "--acked skip if this sink has them, or --acked resend to count a loss"
+                    )
+                if choice == "resend":
+                    overtaken = overtaken._replace(lost=overtaken.lost + hidden)
         if overtaken.lost and self._strict:
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
         foreign = found.last is not None and not self._explains(found.last, state)

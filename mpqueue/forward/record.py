@@ -1,7 +1,7 @@
 """The records that a sink receives, and the description of their source queue.
 
 An item that was moved or restored from a backup keeps its original id. That id is sent in the
-`once-id` header, unless the item already has such a header.
+`once-id` header, unless the item already has a valid one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from mpqueue._core.consumer import Item
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
-from mpqueue.pipeline import ONCE_ID
+from mpqueue.pipeline import _sink_headers
 
 _SEQ, _VALUE, _WHEN = map(attrgetter, ("seq", "value", "enqueued_at"))
 _EXTENSION = attrgetter("_extension")
@@ -89,4 +89,4 @@ class Records:
         return result
 
     def _headers_of(self, item: Item[Any]) -> Mapping[str, str]:
-        return item.headers if self._offsets.is_own(item) else {ONCE_ID: item.id, **item.headers}
+        return _sink_headers(item.id, item.body, item.headers, not self._offsets.is_own(item))

@@ -25,6 +25,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
+from mpqueue.forward.redis_receipt import Receipt
 from mpqueue.forward.sink import (
     RecordRefused,
     SinkChanged,
@@ -78,15 +79,22 @@ class RedisStream:
         self._script = b""  # The SHA-1 digest of _ADD.
         self.unverified: list[str] = []
         self._warned = False
-        self._reported_unread = 0
+        self._receipt = Receipt()
+        self._acked: Callable[[], str | None]
         self._key = ""
         self._last_id = _NO_ID
         self._body_max = 0
+
+    @property
+    def receipt(self) -> int:
+        """The value that the forwarder saves and passes back in `Source.receipt`."""
+        return self._receipt.pack()
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self.close()
         self._key = f"mpq:{source.name}:{source.uuid}"
+        self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -104,14 +112,15 @@ class RedisStream:
             self._check_settings()
             self._check_expiry()
             found = self._client.xinfo_stream(self._key)
-            self._report_unread(found)
+            last = _offset(_last_id(found))
+            self._check_entries(found, last[1] if last else 0)
         except FAILURES as error:
             if "no such key" in str(error).lower():
-                self._last_id = _NO_ID
+                self._last_id, self._receipt = _NO_ID, Receipt()
                 return None
             raise sink_error(error) from None
         self._last_id = _last_id(found)
-        return _offset(self._last_id)
+        return last
 
     def write(self, batch: Sequence[Record]) -> int:
         """Implement `Sink.write`."""
@@ -141,6 +150,8 @@ class RedisStream:
                 raise SinkChanged(str(error)) from None
             raise sink_error(error) from None
         self._last_id = name
+        seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted
+        self._receipt = self._receipt._replace(seq=seq, added=added)
         return accepted
 
     def close(self) -> None:
@@ -149,6 +160,9 @@ class RedisStream:
             self._client.close()
             self._client.connection_pool.disconnect()
             self._client = None
+
+    def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
+        return list(map(self._exceeded_limit, batch))
 
     def _exceeded_limit(self, record: Record) -> str | None:
         if (size := len(record.body)) > self._body_max:
@@ -174,33 +188,50 @@ class RedisStream:
                 "or pass --allow-weak"
             )
 
-    def _report_unread(self, stream: dict[str, Any]) -> None:
-        """Warn if the stream has consumer groups, and entries that none has read were removed.
+    def _check_entries(self, stream: dict[str, Any], seq: int) -> None:
+        """Renew the receipt, or raise SinkRefused if entries before the last one may be lost."""
+        if "entries-added" not in stream:
+            self.unverified.append("whether older entries are missing, which requires Redis 7")
+        added = stream.get("entries-added", 0)
+        before, now = self._receipt, Receipt(seq, added, max(0, added - stream["length"]))
+        if omitted := before.count_omitted(now):
+            self._require_skip(
+                f"{self._key} is a copy or another stream, and has never had at least "
+                f"{count(omitted, 'acked item')}"
+            )
+        if unread := self._count_removed_unread(stream, now.removed, before.removed):
+            self._require_skip(
+                f"{count(unread, 'item', 'were')} removed from {self._key} without being read by "
+                "any consumer group. To prevent this, trim with XTRIM MINID instead of MAXLEN and "
+                "destroy unused groups; to permit it, pass --allow-weak"
+            )
+        self._receipt = now
 
-        This is not counted as a loss, because the groups may be abandoned, and readers that use
-        XREAD leave no trace. The groups are read after `stream`, so a race only lowers the count.
+    def _require_skip(self, problem: str) -> None:
+        # "resend" cannot apply, because Redis accepts no id below the last one.
+        if self._acked() != "skip":
+            raise SinkRefused(
+                f"{problem}. To resend the acked items, RENAME the stream and run the forwarder "
+                "again. To continue without them, pass --acked skip"
+            )
+
+    def _count_removed_unread(self, stream: dict[str, Any], removed: int, known: int) -> int:
+        """Return how many entries were removed since the last check although no group read them.
+
+        The groups are read after `stream`, so a race only lowers the count. A stream without groups
+        gives no evidence, because readers that use XREAD leave no trace.
         """
-        removed = stream.get("entries-added", 0) - stream["length"]  # Redis 7 added the counter.
-        if removed <= 0 or not stream["groups"]:
-            return
+        if removed <= known or not stream["groups"] or self._options.allow_weak:
+            return 0
         try:
             groups = self._client.xinfo_groups(self._key)
         except errors.NoPermissionError:
             self.unverified.append(
                 "whether removed entries were read, because XINFO GROUPS is not permitted"
             )
-            return
+            return 0
         unread = min((_count_unread(stream, group, removed) for group in groups), default=0)
-        if unread <= 0:
-            return
-        self.unverified.append("whether removed entries were read, because no group has read them")
-        if unread >= 2 * self._reported_unread:  # An abandoned group must not flood the log.
-            self._reported_unread = unread
-            self._options.on_warning(
-                f"{self.name}: {count(unread, 'item', 'were')} removed from {self._key} without "
-                "being read by any consumer group, and will not be resent; trim with XTRIM MINID "
-                "instead of MAXLEN, or remove unused groups with XGROUP DESTROY"
-            )
+        return max(0, min(unread, removed - known))
 
     def _check_role(self, info: dict[str, Any]) -> None:
         """Raise if the server is a sentinel, a replica, or an unexpected Redis Cluster node."""
@@ -304,7 +335,10 @@ def _count_unread(stream: dict[str, Any], group: dict[str, Any], removed: int) -
     first = _offset(stream["recorded-first-entry-id"] if stream["length"] else _last_id(stream))
     if first is None or delivered >= first or group.get("entries-read") is None:
         return 0
-    return removed - int(group["entries-read"])
+    # The counter also stays too low after an earlier loss, so the ids must leave room for entries.
+    return min(
+        removed - int(group["entries-read"]), first[1] - delivered[1] - bool(stream["length"])
+    )
 
 
 def _last_id(stream: dict[str, Any]) -> bytes:

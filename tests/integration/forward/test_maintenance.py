@@ -36,6 +36,26 @@ def test_a_disk_snapshot_does_not_ack_an_item_that_was_later_rejected(
     mpqueue.destroy(snapshot)
 
 
+@pytest.mark.parametrize("drained", [False, True])
+def test_a_disk_snapshot_does_not_ack_a_row_that_was_later_rejected(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, drained: bool
+) -> None:
+    q, snapshot = open_queue(), tmp_path / "snapshot"
+    with server("postgres") as postgres, postgres.client() as client:
+        forward_once(postgres.url, "--create")
+        client.execute("ALTER TABLE mpq_message ADD CHECK (payload <> 'bad')")
+        q.put_many([b"x"] * 600 + [b"bad", b"x"])
+        with after_the_first_batch(lambda: shutil.copytree(q.path, snapshot)):
+            forward_once(postgres.url, code=9)
+        if drained:
+            client.execute("DELETE FROM mpq_message")
+        forward_once(postgres.url, path=snapshot, code=9)
+        assert bodies(postgres, q) == ([] if drained else [b"x"] * 601)
+    with mpqueue.Queue(snapshot) as restored:
+        assert (len(restored), len(restored.dead)) == (0, 1)
+    mpqueue.destroy(snapshot)
+
+
 def test_nats_can_restart_after_the_final_check_has_seen_a_purge(
     open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

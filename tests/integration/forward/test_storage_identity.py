@@ -13,6 +13,7 @@ import mpqueue
 from brokers import Nats
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
+from mpqueue import pipeline
 from mpqueue.forward import Forwarder, SinkRefused, SinkUnavailable, open_sink
 from test_forward_model import simulation
 from test_forwarder import MemorySink, run
@@ -135,6 +136,32 @@ def test_a_previous_sink_is_not_said_to_have_lost_what_it_never_had(open_queue: 
         run(q, sink, acked="skip")
     Forwarder(q, old, on_warning=warnings.append).run(once=True)
     assert "missing from the sink" in warnings[0]
+
+
+def test_returning_to_a_sink_does_not_clear_the_loss_of_another(open_queue: OpenQueue) -> None:
+    q, old, new = open_queue(), MemorySink(), MemorySink()
+    new.name = "new"
+    for sink in (old, new):
+        q.put(b"item")
+        run(q, sink, acked="skip")
+    old.records.clear()
+    interrupted = mock.patch.object(old, "write", side_effect=KeyboardInterrupt)
+    with interrupted, pytest.raises(KeyboardInterrupt):
+        run(q, old, acked="resend")
+    with pytest.raises(SinkRefused, match="previous sink lacked up to 2"):
+        run(q, new)
+    assert run(q, new, acked="resend").lost == 2
+
+
+def test_a_copied_once_id_does_not_make_readers_drop_an_item(open_queue: OpenQueue) -> None:
+    q, sink = open_queue(), MemorySink()
+    headers = pipeline._with_identity("key", b"original", {})
+    for body in (b"original", b"different"):
+        q.put(body, headers=headers)
+    for _ in ("send", "resend"):
+        run(q, sink)
+        assert [each.headers["once-id"] == "key" for each in sink.records] == [True, False]
+        sink.records.clear()
 
 
 def test_strict_does_not_report_that_nothing_was_lost(

@@ -1,18 +1,17 @@
-"""The forwarder warns, and continues, if there is evidence that unread items were removed."""
+"""The forwarder stops if there is evidence that unread items were removed."""
 
 from __future__ import annotations
 
 import gzip
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from brokers import Redis
 from conftest import OpenQueue
-from forward_rig import ForwardOnce, broker, forward_once
+from forward_rig import ForwardOnce, bodies, broker, forward_once
 from mpqueue.cli import main
-from mpqueue.forward import Record, Source, open_sink
+from test_final_checks import after_the_first_batch
 
 __all__ = ["broker", "forward_once"]  # fixtures
 
@@ -26,7 +25,6 @@ def test_trimming_entries_that_no_group_has_read_is_reported(
     broker: Redis,
     open_queue: OpenQueue,
     forward_once: ForwardOnce,
-    capfd: pytest.CaptureFixture[str],
     reads: list[int],
     kept: int,
     unread: int,
@@ -41,33 +39,67 @@ def test_trimming_entries_that_no_group_has_read_is_reported(
             if number:
                 client.xreadgroup(group, "reader", {key: ">"}, number)
         client.xtrim(key, kept, approximate=False)
-    assert main(["forward", str(q.path), broker.url, "--check"]) == 0
-    assert ("unknown: whether removed entries" in capfd.readouterr().err) == bool(unread)
+    code = 7 if unread else 0
+    assert main(["forward", str(q.path), broker.url, "--check"]) == code
     q.put(b"next")
     for options in ("", "?protocol=2", "?protocol=3"):
-        text = forward_once(broker.url + options, "--strict")
+        text = forward_once(broker.url + options, code=code)
         assert text.count("MINID") == text.count(f" {unread} items were removed") == bool(unread)
-    assert len(q) == 0
+    assert len(q) == bool(unread)
+    forward_once(broker.url, "--acked=skip")
+    with broker.client() as client:  # Later trimming of entries that were read needs no choice.
+        for group in range(len(reads)):
+            client.xreadgroup(group, "reader", {key: ">"})
+        q.put(b"last")
+        forward_once(broker.url)
+        client.xtrim(key, 1, approximate=False)
+    forward_once(broker.url)
 
 
-@pytest.mark.parametrize("then", ["write", "check", "close"])
-@pytest.mark.parametrize("compressed", [False, True])
-def test_deleting_the_output_file_is_reported_once(
-    open_queue: OpenQueue, tmp_path: Path, then: str, compressed: bool
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize(
+    ("kept", "code"), [("0123", 0), ("01", 0), ("123", 7), ("023", 7), ("02", 7)]
+)
+def test_a_copy_of_a_redis_stream_does_not_hide_missing_entries(
+    broker: Redis, open_queue: OpenQueue, forward_once: ForwardOnce, kept: str, code: int
 ) -> None:
-    path, warnings = tmp_path / "out", list[str]()
-    with closing(open_sink(f"file:{path}", on_warning=warnings.append)) as sink:
-        sink.open(Source(open_queue().uuid, "spool", "host", None))
-        sink.write([Record((1, 1), b"x", {}, 1e9)])
-        if compressed:
+    q, items = open_queue(), [b"0", b"1", b"2", b"3"]
+    q.put_many(items)
+    forward_once(broker.url)
+    with broker.client() as client:
+        (key,) = client.keys(f"mpq:*:{q.uuid}")
+        entries = client.xrange(key)
+        client.delete(key)
+        for name, fields in (entries[int(number)] for number in kept):
+            client.xadd(key, fields, name)
+        forward_once(broker.url, code=code)
+        if code:
+            assert "RENAME" in forward_once(broker.url, code=7)
+            client.rename(key, "partial")
+    forward_once(broker.url)
+    assert bodies(broker, q) == items
+
+
+@pytest.mark.parametrize("then", ["write", "check", "terminate"])
+@pytest.mark.parametrize("first", ["nothing", "compress", "rename"])
+def test_deleting_the_open_output_file_requires_a_choice(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path, first: str, then: str
+) -> None:
+    def delete() -> None:
+        if first == "compress":
             (tmp_path / "out.1.gz").write_bytes(gzip.compress(path.read_bytes()))
-        path.unlink()
+        (path.rename(tmp_path / "read") if first == "rename" else path).unlink()
         if then == "write":
-            sink.write([Record((1, 2), b"x", {}, 1e9)])
-        elif then == "check":
-            assert sink.last_offset() == (1, 1)
-            assert compressed or warnings
-    assert ["was deleted" in text for text in warnings] == ([] if compressed else [True])
+            q.put(b"second")
+
+    q, path = open_queue(), tmp_path / "out"
+    q.put(b"first")
+    code = 7 if first == "nothing" else 0
+    with after_the_first_batch(delete, terminate=then == "terminate"):
+        forward_once(f"file:{path}", code=code or (143 if then == "terminate" else 0))
+    forward_once(f"file:{path}", code=code)
+    forward_once(f"file:{path}", "--acked=resend")
+    assert ("first" in path.read_text()) == bool(code)
 
 
 def test_acked_option_without_effect_is_reported(

@@ -1,0 +1,45 @@
+"""The receipt, which the Redis sink saves in order to detect that entries may have been lost.
+
+A stream's last id shows whether its newest entries are missing, but says nothing about older ones.
+Redis 7 also counts the entries that were ever added to a stream. Trimming does not change that
+count, and replication and dump files preserve it. A count that is too low therefore shows that the
+stream was rebuilt without some of its entries. This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+_TAG = b"rds"  # Distinguishes this receipt from the receipts of other sinks.
+_FIELD_BYTES = 7
+
+
+class Receipt(NamedTuple):
+    """The counters of a stream at one time."""
+
+    seq: int = 0
+    """The sequence number of the sink offset."""
+    added: int = 0
+    """The number of entries that were ever added, or 0 if the server does not count them."""
+    removed: int = 0
+    """The number of removed entries that count as read."""
+
+    def pack(self) -> int:
+        """Return the receipt as one integer."""
+        return int.from_bytes(_TAG + b"".join(field.to_bytes(_FIELD_BYTES) for field in self))
+
+    @classmethod
+    def unpack(cls, receipt: int) -> Receipt:
+        """Return the fields of a receipt or its complement, or zeros if another sink issued it."""
+        data = max(receipt, ~receipt).to_bytes(len(_TAG) + len(cls._fields) * _FIELD_BYTES)
+        if not data.startswith(_TAG):
+            return cls()
+        starts = range(len(_TAG), len(data), _FIELD_BYTES)
+        return cls(*(int.from_bytes(data[start : start + _FIELD_BYTES]) for start in starts))
+
+    def count_omitted(self, now: Receipt) -> int:
+        """Return a lower bound on the entries that the stream has never had, up to its last id."""
+        if not now.added:
+            return 0
+        # A rollback removes at most one entry per sequence number. A later id adds at least one.
+        return max(0, self.added + min(now.seq - self.seq, 1) - now.added)
