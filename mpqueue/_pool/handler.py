@@ -62,15 +62,20 @@ def main(
     end.redirect_stdout()
     if method == "fork":
         output.after_fork(shared)
+    output.prevent_freezing(forked=method == "fork")
+    # The workers share the descriptors that the fork server has opened, which is safe.
+    preloaded = output.truncated_files() if method == "forkserver" else set()
     _configure_process(end)
     # multiprocessing has made the pool's method the default, which would affect the handler.
     multiprocessing.set_start_method(application.start_method, force=True)
-    _serve(application, end, inherited)
+    _serve(application, end, inherited, preloaded)
     failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
     end.send(Report("exiting", cause="; ".join(failures)))
 
 
-def _serve(application: Application, end: WorkerEnd, inherited: output.Files) -> None:
+def _serve(
+    application: Application, end: WorkerEnd, inherited: output.Files, preloaded: set[str]
+) -> None:
     """Load the application, and then run jobs until the supervisor says to quit."""
     with contextlib.closing(_Loop()) as loop:
         step = "run the initializer"
@@ -92,6 +97,8 @@ def _serve(application: Application, end: WorkerEnd, inherited: output.Files) ->
         stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
         _flush_stdout()
         end.end_output()
+        for path in output.truncated_files() - preloaded:
+            end.send(Report("truncated", cause=path))
         end.send(Report("ready"))
         pid = os.getpid()
         retries.job_id = lambda: job.running[1] if job.running else ""
@@ -136,18 +143,18 @@ def _run_jobs(
                 end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running = record
-        files.start_job()
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()
         try:
             if (result := handler(value)) is not None:
                 completion.finish(result, loop.run)
+            result = None  # It may be the last reference to an unclosed file.
             stray_errors.collect_kept_tasks()
+            files.flush()
             if stray_errors.errors:
                 raise stray_errors.errors[0]
             uncommitted.refuse_uncommitted(before)
-            files.flush()
             # Searching the heap for compressed files is slow, so search only after the first job or
             # after a job that left a file open.
             if (first or files.left_open) and (path := output.compressed_file()):
@@ -157,6 +164,7 @@ def _run_jobs(
             if os.getpid() != pid:  # A child that the handler forked is exiting.
                 raise
             del stray_errors.thread_failures[earlier_failures:]
+            result = None
             stray_errors.collect_kept_tasks()
             _flush_stdout()
             end.end_output()

@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
+from mpqueue._pool import stray_errors
 from mpqueue._util import linux
 
 _BUFFERED = (io.BufferedWriter, io.BufferedRandom)
@@ -45,6 +46,8 @@ _RUNNING = {
 }
 _WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
+_freeze = gc.freeze  # A worker replaces this function, but its jobs can start pools too.
+
 Files = list["weakref.ref[Any]"]
 
 _used_streams: dict[int, Any] = {}
@@ -54,7 +57,7 @@ _used_streams: dict[int, Any] = {}
 def _find_files(wanted: Callable[[Any], bool]) -> list[Any]:
     """Search the heap for the open, writable file objects for which `wanted` returns true.
 
-    Objects that gc.freeze() has frozen are not found.
+    The objects that a forked worker has inherited are frozen, so they are not found.
     """
     found = []
     for file in [each for each in gc.get_objects() if issubclass(type(each), _FILE)]:
@@ -88,6 +91,13 @@ def _is_output(file: Any) -> bool:
 def output_files() -> Files:
     """Return this process's buffered file objects that write to a regular file or to stdout."""
     return [weakref.ref(file) for file in _find_files(_is_output) if type(file) is not io.FileIO]
+
+
+def truncated_files() -> set[str]:
+    """Return the paths of the open regular files that were opened by name with mode "w"."""
+    found = _find_files(lambda file: type(file) is io.FileIO and _is_regular(file))
+    named = [file for file in found if not isinstance(file.name, int) and file.fileno() > 2]
+    return {linux.descriptor_path(file.fileno()) for file in named if file.mode == "wb"}
 
 
 def compressed_file() -> str:
@@ -136,51 +146,30 @@ class OpenFiles:
     def __init__(self, inherited: Files) -> None:
         self._files = inherited + output_files()
         self._new: Files = []
-        self._lost: list[OSError] = []
         self.left_open = False
         """Whether the job before the last flush() opened a binary file and left it open."""
         for reference in self._files:
-            self._watch(reference())
-        builtins.open = io.open = _RecordingOpen(self._record)
+            _watch(reference())
+        original, recording = builtins.open, _RecordingOpen(self._record)
+        # Some modules, such as tarfile, keep their own reference to open().
+        for name, module in list(sys.modules.items()):
+            if name != "_io" and type(module) is ModuleType:
+                names = [key for key, value in vars(module).copy().items() if value is original]
+                vars(module).update(dict.fromkeys(names, recording))
+        if sys.version_info < (3, 13):
+            # These versions do not pass the errors of a file's finalizer to sys.unraisablehook.
+            # Cover the file classes that are written in Python, such as GzipFile. The text or
+            # buffering layer around such a file calls _dealloc_warn() when it is discarded.
+            base: Any = io.BufferedIOBase
+            base.__del__ = _close_discarded
+            base._dealloc_warn = lambda file, wrapper: _record_errors(file)
 
     def _record(self, file: Any) -> None:
         self._new.append(weakref.ref(file))
-        self._watch(file)
-
-    def _watch(self, file: Any) -> None:
-        """Detect a failure to write out `file` if it is discarded without being closed.
-
-        Python closes such a file, but ignores any error. Just before that, it calls the raw file's
-        `_dealloc_warn()` to issue a ResourceWarning. This method replaces `_dealloc_warn()` with a
-        hook that arranges for the errors to be recorded. The hook holds no reference to the file,
-        so it does not delay the file's garbage collection.
-        """
-        if (raw := _raw_of(file)) is not None:
-            raw._dealloc_warn = self._before_implicit_close
-
-    def _before_implicit_close(self, file: Any) -> None:
-        raw = _raw_of(file)
-        if raw is None:  # The file has been wrapped in a layer that open() does not create.
-            return
-        if _is_regular(raw):
-            for name in ("write", "close"):
-                setattr(raw, name, functools.partial(self._call, getattr(raw, name), raw.name))
-        type(raw)._dealloc_warn(raw, file)
-
-    def _call(self, method: Callable[..., Any], path: Any, *args: Any) -> Any:
-        try:
-            return method(*args)
-        except OSError as error:
-            message = f"{error.strerror} while writing a file that the handler did not close"
-            self._lost.append(OSError(error.errno, message, path))
-            raise
-
-    def start_job(self) -> None:
-        """Forget the write errors of earlier jobs, so that they do not make the new job fail."""
-        self._lost.clear()
+        _watch(file)
 
     def flush(self) -> None:
-        """Flush stdout and the files. Raise OSError if any output of the job was not written."""
+        """Flush stdout and the files. Raise OSError if one of them cannot be written."""
         self.left_open = False
         if self._new:
             self._files = [each for each in self._files if _needs_flush(each())]
@@ -196,8 +185,50 @@ class OpenFiles:
                 file.flush()
             except (AttributeError, ValueError):  # The file was collected, closed or detached.
                 continue
-        if self._lost:
-            raise self._lost[0]
+
+
+def _watch(file: Any) -> None:
+    """Detect a failure to write out `file` if it is discarded without being closed.
+
+    Python closes such a file, but ignores any error. Just before that, it calls the raw file's
+    `_dealloc_warn()` to issue a ResourceWarning. This function replaces `_dealloc_warn()` with a
+    hook that arranges for the errors to be recorded. The hook holds no reference to the file, so it
+    does not delay the file's garbage collection.
+    """
+    if (raw := _raw_of(file)) is not None:
+        raw._dealloc_warn = _before_implicit_close
+
+
+def _before_implicit_close(file: Any) -> None:
+    raw = _raw_of(file)
+    if raw is None:  # The file has been wrapped in a layer that open() does not create.
+        return
+    if _is_regular(raw):
+        _record_errors(raw)
+    type(raw)._dealloc_warn(raw, file)
+
+
+def _record_errors(file: Any) -> None:
+    """Make the job fail if `file`, which a finalizer is about to close, cannot be written."""
+    path, reference = getattr(file, "name", None), weakref.ref(file)
+
+    def call(method: Callable[..., Any], *args: Any) -> Any:
+        try:
+            return method(reference(), *args)
+        except OSError as error:
+            stray_errors.collect_write_error(error, path, certain=type(reference()) is io.FileIO)
+            raise
+
+    for name in {"write", "flush", "close"} - vars(file).keys():
+        setattr(file, name, functools.partial(call, getattr(type(file), name)))
+
+
+def _close_discarded(file: Any) -> None:
+    try:
+        if not file.closed:
+            file.close()
+    except Exception as error:
+        stray_errors.collect_write_error(error)
 
 
 def _raw_of(file: Any) -> Any:
@@ -290,6 +321,7 @@ def before_fork() -> tuple[Files, list[Any]]:
     Return the files that were flushed successfully, and the argument for `after_fork()`. Errors are
     ignored.
     """
+    gc.unfreeze()  # The search would miss frozen files. The worker freezes its copies again.
     flushed, shared = [], []
     for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
@@ -308,7 +340,7 @@ def before_fork() -> tuple[Files, list[Any]]:
 
 def after_fork(shared: list[Any]) -> None:
     """Exclude the supervisor's objects, threads and exit functions from `finalize()`."""
-    gc.freeze()
+    _freeze()
     # The thread that ran the pool is now the main thread. If it remained a daemon thread, its new
     # threads would be daemon threads too. If it remained in an executor, Python 3.11 would make it
     # join itself at exit.
@@ -330,6 +362,13 @@ def after_fork(shared: list[Any]) -> None:
     finalizer._registered_with_atexit = False
     atexit.register(logging.shutdown)
     atexit.register(multiprocessing.util._exit_function)  # type: ignore[attr-defined]
+
+
+def prevent_freezing(forked: bool) -> None:
+    """Keep the application's gc.freeze() from hiding its files, which would never be flushed."""
+    if not forked:
+        gc.unfreeze()  # The main module has already been imported.
+    gc.freeze = lambda: None
 
 
 def finalize(inherited: Files, needed: object) -> list[str]:

@@ -78,6 +78,7 @@ class Scheduler(Supervisor):
         self._active: dict[Worker, None] = {}  # The workers that have reported or exited.
         self._batch_size = 1
         self._killed_starts = 0
+        self._truncations: dict[str, int] = {}  # How many workers have truncated each file.
         self._stopped_at = math.inf
 
     def busy(self) -> list[Worker]:
@@ -179,6 +180,15 @@ class Scheduler(Supervisor):
         if len(self._workers) < self._options.processes and not self.stopping:
             self._start_worker()
 
+    def _note_truncation(self, path: str) -> None:
+        # This is not an error, because the file may be disposable, like a heartbeat file.
+        self._truncations[path] = self._truncations.get(path, 0) + 1
+        if self._truncations[path] == 2:
+            self.monitor.report(
+                f'{path}: each worker opens this file with mode "w", which erases the output of '
+                'the other workers; use mode "a", or a separate file for each worker'
+            )
+
     def _receive(self, worker: Worker) -> None:
         for report in worker.channel.receive():
             if report.kind == "ready":
@@ -191,6 +201,8 @@ class Scheduler(Supervisor):
                 self.stop(error)
             elif report.kind == "compressing":
                 worker.compressed_file = report.cause
+            elif report.kind == "truncated":
+                self._note_truncation(report.cause)
             elif report.kind == "exiting":
                 worker.exit_failure = report.cause
             elif report.kind == "blocked":

@@ -1,15 +1,17 @@
 """Fail a job for errors that Python only prints, because there is no caller to raise them to.
 
-There are four such errors, and each means that some of the job's work was not done:
+There are five such errors, and each means that some of the job's work was not done:
 
 - An uncaught exception in a thread or an asyncio callback.
 - The exception of an asyncio future that nothing retrieved.
 - A coroutine that was never awaited.
 - A batch that was dropped without a commit.
+- A file that was discarded without being closed, and that its finalizer could not write.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 import sys
@@ -19,6 +21,7 @@ from typing import Any
 
 _WARNINGS = r"coroutine .* was never awaited|.*: a batch was dropped without commit"
 _LOOP_ERRORS = r"\w+ exception was never retrieved|Exception in callback"
+_WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS, errno.ESTALE)
 
 errors: list[BaseException] = []
 """The errors that have occurred in this process since the list was last cleared."""
@@ -42,6 +45,7 @@ def install() -> None:
     def on_unraisable(args: sys.UnraisableHookArgs) -> None:
         if isinstance(error := args.exc_value, RuntimeWarning) and re.match(_WARNINGS, str(error)):
             errors.append(error.with_traceback(None))
+        collect_write_error(error)
         unraisable_hook(args)
 
     threading.excepthook, sys.unraisablehook = on_thread_error, on_unraisable
@@ -57,6 +61,17 @@ def install() -> None:
         _register_tasks(asyncio.BaseEventLoop)
         if uvloop := sys.modules.get("uvloop"):
             _register_tasks(uvloop.Loop)
+
+
+def collect_write_error(error: object, path: object = None, *, certain: bool = False) -> None:
+    """Collect the error of a finalizer if it means that data was not stored.
+
+    Other errors, such as a failure to delete a temporary file that was renamed, are harmless.
+    `certain` says that the error is known to come from writing a regular file.
+    """
+    if isinstance(error, OSError) and (certain or error.errno in _WRITE_ERRORS):
+        message = f"{error.strerror} while writing a file that the handler did not close"
+        errors.append(OSError(error.errno, message, path or error.filename))
 
 
 def _register_tasks(loop_class: Any) -> None:

@@ -13,6 +13,7 @@ import sqlite3
 import subprocess
 import sys
 import tarfile
+import tempfile
 import threading
 import time
 import zipfile
@@ -391,3 +392,78 @@ def test_a_handler_keeps_the_default_start_method_of_multiprocessing(tmp_path: P
     command = [sys.executable, "-m", "mpqueue", *arguments]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True)
     assert printed.split() == multiprocessing.get_all_start_methods()[:1]
+
+
+UNCLOSED: dict[str, Any] = {
+    "gzip": lambda path: gzip.open(path, "wb").write(b"data"),
+    "gzip text": lambda path: gzip.open(path, "wt").write("data"),
+    "gzip buffer": lambda path: io.BufferedWriter(gzip.open(path, "wb")).write(b"data"),
+    "zip": lambda path: zipfile.ZipFile(path, "w").namelist(),
+    "tar": lambda path: tarfile.open(path, "w").addfile(tarfile.TarInfo("name")),
+    "temporary": lambda path: tempfile.NamedTemporaryFile(dir=path.parent, delete=False).write(
+        b"x"
+    ),
+    "returned": lambda path: gzip.open(path, "wb"),
+}
+
+
+@FORK
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("kind", UNCLOSED)
+def test_a_job_fails_if_a_finalizer_cannot_write(
+    open_queue: OpenQueue, tmp_path: Path, kind: str
+) -> None:
+    def handle(value: bytes) -> object:
+        full = 20 if kind == "returned" else 0  # The gzip header fits in 20 bytes.
+        resource.setrlimit(resource.RLIMIT_FSIZE, (full if value == b"0" else 1 << 20, 1 << 20))
+        # The finalizer of this file fails too, but that is harmless.
+        os.unlink((scratch := tempfile.NamedTemporaryFile(dir=tmp_path)).name)
+        del scratch
+        return UNCLOSED[kind](tmp_path / "out")
+
+    q = open_queue()
+    assert work(q, handle, 2).done == 1
+    assert [letter.body for letter in q.dead] == [b"0"]
+
+
+FREEZING = """
+import gc, gzip, sys, mpqueue
+early = open("early", "a")
+gc.freeze()
+
+def connect():
+    global packed
+    packed = gzip.open("packed", "at")
+    gc.freeze()
+
+def handle(value):
+    early.write("x"), packed.write("x")
+
+if __name__ == "__main__":
+    with mpqueue.Queue("spool") as q:
+        q.put(b"")
+        mpqueue.WorkerPool(
+            q, handle, processes=1, initializer=connect, start_method=sys.argv[1]
+        ).run(until_empty=True)
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", *exhaustive("forkserver")])
+def test_frozen_files_are_written(tmp_path: Path, method: str) -> None:
+    (tmp_path / "app.py").write_text(FREEZING)
+    subprocess.run([sys.executable, "app.py", method], cwd=tmp_path, check=True)
+    assert (tmp_path / "early").read_text() == "x"
+    assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"x"
+
+
+@FORK
+def test_a_file_that_several_workers_truncate_is_reported_once(
+    open_queue: OpenQueue, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def connect() -> None:
+        modes = {"shared": "w", "appended": "a", str(os.getpid()): "w"}
+        kept.extend((tmp_path / name).open(mode) for name, mode in modes.items())
+
+    assert work(open_queue(), len, 3, initializer=connect, max_tasks_per_worker=1).done == 3
+    [message] = [each for each in caplog.messages if "erases" in each]
+    assert str(tmp_path / "shared") in message
