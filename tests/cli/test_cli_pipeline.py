@@ -223,10 +223,14 @@ def test_an_empty_message_does_not_end_the_input(kind: int) -> None:
 
 
 def get_into(source: list[str], target: list[str]) -> int:
-    """Pipe `get` into another subcommand, and return the exit status of that subcommand."""
+    return pipe_into(["get", "-n", "all", *source], target)
+
+
+def pipe_into(source: list[str], target: list[str]) -> int:
+    """Pipe one subcommand into another, and return the exit status of the second."""
     reading, writing = os.pipe()
     with (
-        forked.Popen([*MPQUEUE, "get", "-n", "all", *source], stdout=writing),
+        forked.Popen([*MPQUEUE, *source], stdout=writing),
         forked.Popen([*MPQUEUE, *target], stdin=reading) as put,
     ):
         os.close(reading)
@@ -254,3 +258,20 @@ def test_decrypted_items_are_stored_as_plaintext_only_on_request(tmp_path: Path)
         assert (get_into(a, ["put", plain.path]), len(plain)) == (2, 0)
         assert get_into(a, ["put", *b]) == 0
         assert (get_into([*b, "--allow-plaintext"], ["put", plain.path]), len(plain)) == (0, 1)
+
+
+@pytest.mark.parametrize("reader", ["put", "import"])
+@pytest.mark.parametrize("job", ["exec -- cat", "work sys:stdout.buffer.write -j1"])
+def test_the_output_of_encrypted_jobs_is_stored_as_plaintext_only_on_request(
+    tmp_path: Path, job: str, reader: str
+) -> None:
+    pytest.importorskip("cryptography")
+    (keys := tmp_path / "keys").touch(0o600)
+    keys.write_text(f"1 {os.urandom(32).hex()}\n")
+    source = ["--key-file", str(keys), str(tmp_path / "source")]
+    forked.run([*MPQUEUE, "put", *source], input=b'{"body": "secret"}\n', check=True)
+    name, *rest = job.split()
+    with mpqueue.Queue(tmp_path / "plain") as plain:
+        for options, expected in [([], (2, 0)), (["--allow-plaintext"], (0, 1))]:
+            writer = [name, "--until-empty", *options, *source, *rest]
+            assert (pipe_into(writer, [reader, plain.path]), len(plain)) == expected

@@ -90,3 +90,9 @@ def test_redirected_output_does_not_load_rich(run_python: RunPython, tmp_path: P
         """,
         str(tmp_path / "q"),
     )
+
+
+def test_backup_prints_its_result_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress_bar, "DELAY_S", 0)
+    text = terminal_output(tmp_path, monkeypatch, "backup q b", "stdout", "stderr")
+    assert "b: 1 item" in text.rpartition(ERASE)[2]

@@ -34,6 +34,7 @@ def run(args: argparse.Namespace) -> int:
             backup = mpqueue.backup(args.path, args.destination)
     except FileExistsError as error:
         raise exit_codes.UsageError(f"{error.filename}: {error.strerror}") from None
+    code = _check(backup.path)
     if args.json:
         output.print_json(vars(backup))
     else:
@@ -42,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
             contents += f" and {count(backup.dead_letters, 'dead letter')}"
         size = output.human_bytes(backup.disk_bytes)
         print(f"{output.printable(backup.path)}: {contents}, {size}")
-    return _check(backup.path)
+    return code
 
 
 def _check(path: str) -> int:

@@ -54,11 +54,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--retry-timeout",
-        "--patience",  # The option's former name, which installed service units may still use.
         type=arguments.duration,
         metavar="TIME",
         help="how long to retry an unavailable sink (default: forever, unless the first "
         "connection fails)",
+    )
+    # This is the option's former name, which installed service units may still use.
+    parser.add_argument(
+        "--patience", dest="retry_timeout", type=arguments.duration, help=argparse.SUPPRESS
     )
     arguments.add_wait(parser)
     parser.add_argument(

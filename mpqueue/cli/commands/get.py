@@ -115,8 +115,7 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
-        if args.key_file and not args.allow_plaintext and (reader := stdout_pipe.Reader()).is_pipe:
-            pipe_format.announce_decrypted(reader.descriptor)
+        key_file.protect_stdout(args)
         if not (limit or follow or timeout):
             # Stop after the items that are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)

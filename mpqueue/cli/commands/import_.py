@@ -25,6 +25,7 @@ from mpqueue.cli.support import (
     exit_codes,
     key_file,
     output,
+    pipe_format,
     progress_bar,
     queues,
     stdin_pipe,
@@ -121,6 +122,8 @@ def run(args: argparse.Namespace) -> int:
         gc.set_threshold(100_000)
         try:
             for entries in batches:
+                if piped and args.key_file is None and not args.allow_plaintext:
+                    pipe_format.refuse_decrypted(sys.stdin.fileno())
                 importer.put(entries)
                 # The next read removes these entries from the pipe, and `get` then acks them.
                 # They must be durable first.

@@ -47,6 +47,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_pool_options(parser)
     key_file.add_key_file(parser)
+    key_file.add_allow_plaintext(parser)
     parser.add_argument(
         "--codec",
         metavar="NAME",
@@ -95,6 +96,7 @@ def run(args: argparse.Namespace) -> int:
     """
     sys.path.insert(0, os.getcwd())
     supervision.break_unwritable_stdout()
+    key_file.protect_stdout(args)
     with _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import _native
 from mpqueue._model import extension, layout
-from mpqueue.cli.support import arguments, exit_codes, output, queues
+from mpqueue.cli.support import arguments, exit_codes, output, pipe_format, queues, stdout_pipe
 from mpqueue.codecs import Aes, Bytes, Codec
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.fields import FieldCipher
@@ -40,6 +40,21 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
         help='file of encryption keys, one "ID HEX" pair per line; the last key encrypts new items '
         "(default: $MPQUEUE_KEY_FILE)",
     )
+
+
+def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
+    """Add the --allow-plaintext option of the subcommands that run jobs."""
+    parser.add_argument(
+        "--allow-plaintext",
+        action="store_true",
+        help="for an encrypted queue, allow piping the output of jobs into an unencrypted queue",
+    )
+
+
+def protect_stdout(args: argparse.Namespace) -> None:
+    """Keep a `put` or `import` that reads stdout from storing decrypted data as plaintext."""
+    if args.key_file and not args.allow_plaintext and (reader := stdout_pipe.Reader()).is_pipe:
+        pipe_format.announce_decrypted(reader.descriptor)
 
 
 def check(path: str, name: str, key_file: str | None) -> None:

@@ -11,7 +11,7 @@ Other commands use these locks too. `exec` and `work` tell the reader that the p
 output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
 can end the output of each job with the right separator. `get` also announces its queue, so that
 `put` does not deduplicate a queue's items against themselves. Finally, `get` announces whether
-storing its output would lose headers or encryption.
+storing its output would lose headers, and `get`, `exec` and `work` announce decrypted data.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def refuse_decrypted(descriptor: int) -> None:
     if _locked(descriptor, _DECRYPTED, _PIDS):
         raise UsageError(
             "the input comes from an encrypted queue and would be stored as plaintext; use an "
-            "encrypted queue and --key-file, or pass --allow-plaintext to `mpqueue get`. The "
+            "encrypted queue and --key-file, or pass --allow-plaintext to the writing command. The "
             "unread items stay in their queue"
         )
 

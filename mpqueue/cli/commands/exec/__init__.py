@@ -65,6 +65,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         grace=None,
     )
     key_file.add_key_file(parser)
+    key_file.add_allow_plaintext(parser)
     arguments.add_time(
         parser,
         "--kill-after",
@@ -89,6 +90,7 @@ def run(args: argparse.Namespace) -> int:
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
     supervision.break_unwritable_stdout()
+    key_file.protect_stdout(args)
     monitor = RelayMonitor()
     with (
         contextlib.closing(monitor.relay),
