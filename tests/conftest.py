@@ -42,6 +42,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.unfreeze = lambda: None  # A pool would unfreeze the tests when it forks a worker.
         gc.enable()
 
 

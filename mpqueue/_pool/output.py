@@ -156,6 +156,8 @@ class OpenFiles:
             if name != "_io" and type(module) is ModuleType:
                 names = [key for key, value in vars(module).copy().items() if value is original]
                 vars(module).update(dict.fromkeys(names, recording))
+        if (3, 12) <= sys.version_info < (3, 13, 3):
+            _break_gzip_cycles()
         if sys.version_info < (3, 13):
             # These versions do not pass the errors of a file's finalizer to sys.unraisablehook.
             # Cover the file classes that are written in Python, such as GzipFile. The text or
@@ -221,6 +223,21 @@ def _record_errors(file: Any) -> None:
 
     for name in {"write", "flush", "close"} - vars(file).keys():
         setattr(file, name, functools.partial(call, getattr(type(file), name)))
+
+
+def _break_gzip_cycles() -> None:
+    """Have a discarded GzipFile closed at once, as in other Python versions, not in a later job."""
+    import gzip
+
+    kind = vars(gzip)["_WriteBufferStream"]
+    original = kind.__init__
+
+    def initialize(stream: Any, file: Any) -> None:
+        original(stream, file)
+        if stream.gzip_file is file:
+            stream.gzip_file = weakref.proxy(file)
+
+    kind.__init__ = initialize
 
 
 def _close_discarded(file: Any) -> None:
