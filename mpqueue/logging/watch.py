@@ -357,6 +357,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         attempt.nested = True
         attempt.buffering |= defer
         try:
+            if is_file and _is_deleted(handler):
+                _reopen(handler)
             if (emitted := method(record)) is not True:
                 attempt.check(handler, "handle", emitted)
             if policy != "never" and not defer and hasattr(handler, "flush"):
@@ -464,6 +466,31 @@ def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: 
     send(data)
     if not handler.sock and _current():
         raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
+
+
+def _is_deleted(handler: Any) -> bool:
+    """Return whether a FileHandler would write its next record to a deleted file."""
+    if isinstance(handler, logging.handlers.WatchedFileHandler):  # It reopens the file itself.
+        return False
+    try:
+        status = os.fstat(handler.stream.fileno())
+        # A path such as /dev/stdout can still lead to a file that has no links.
+        return not (status.st_nlink or os.path.samestat(status, os.stat(handler.baseFilename)))
+    except (AttributeError, ValueError, OSError) as error:  # The handler may have no open file.
+        return isinstance(error, FileNotFoundError)
+
+
+def _reopen(handler: Any) -> None:
+    """Reopen a FileHandler's path, without truncating a file that has replaced the old one."""
+    handler.acquire()
+    mode = handler.mode
+    try:
+        handler.mode = mode.replace("w", "a").replace("x", "a")
+        deleted, handler.stream = handler.stream, handler._open()
+        deleted.close()
+    finally:
+        handler.mode = mode
+        handler.release()
 
 
 def _has_discarded(handler: Any, record: logging.LogRecord) -> bool:

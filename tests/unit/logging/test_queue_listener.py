@@ -584,3 +584,17 @@ def test_overlapping_listeners_restore_the_handlers(tmp_path: Path) -> None:
         handler.emitted.acquire()
         handler.emitted.acquire()
     assert (handler.got, set(vars(handler))) == (["a", "b", "c"], before)
+
+
+@pytest.mark.parametrize("replacement", ["", "other\n"])
+@pytest.mark.parametrize("mode", ["a", "w"])
+def test_a_deleted_log_file_is_reopened(
+    open_queue: OpenQueue, tmp_path: Path, mode: str, replacement: str
+) -> None:
+    q, path = open_queue(), tmp_path / "app.log"
+    with contextlib.closing(logging.FileHandler(path, mode)) as handler, QueueListener(q, handler):
+        path.unlink()
+        if replacement:
+            path.write_text(replacement)
+        _log(q, "one", "two")
+    assert (path.read_text(), len(q)) == (replacement + "one\ntwo\n", 0)
