@@ -394,6 +394,7 @@ class Consumer(Generic[_T]):
 class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
     _blocks: int
+    _ack_refused: bool
     _outputs: set[str]
     @property
     def _acked(self) -> bool: ...

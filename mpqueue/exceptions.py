@@ -153,6 +153,7 @@ class UnsettledItem(MpqueueError, RuntimeError):
     - A loop over a batch ended early, so the `with` block would ack items that were never read.
     - A generator would yield inside the `with` block of an item or a batch.
     - `task_done()` was called at a point where the item may be unfinished.
+    - An item would be acked before a put or an inbox transaction that belongs to it is committed.
     """
 
 

@@ -41,6 +41,8 @@ _KEEP_S = 7 * 86400.0
 _PRUNE_EVERY = 1000
 _INCOMPLETE = -1  # The seq column of a marker whose block has not finished yet.
 
+_in_block: set[int] = set()  # The id() of each connection that is running an inbox's block.
+
 
 class _Acked(NamedTuple):
     """An item that was acked since the last prune."""
@@ -110,6 +112,7 @@ class Inbox:
         if not keep > 0:
             raise ValueError(f"keep must be greater than 0 seconds, not {keep}")
         self._database = database.wrap(connection)
+        self._connection_id = id(connection)
         self._consumer = consumer
         self._keep = keep
         self._first_new = consumer.queue.stats().next_seq
@@ -147,12 +150,12 @@ class Inbox:
         Raises:
             TransactionError: The connection is already in a transaction, the item is already
                 settled, or the block settled the item or ended the transaction. A nack or dead
-                letter rolls the transaction back, but after an ack or an expired lease it is
-                committed. After a commit inside the block the effect may be partial, so the item is
+                letter rolls the transaction back, but after an expired lease it is committed.
+                After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery. This error is also raised, after a rollback, if
                 the block caught the KeyboardInterrupt of Ctrl-C.
-            UnsettledItem: The block left a put unfinished, such as one in an uncommitted `Batch`.
-                The transaction was rolled back.
+            UnsettledItem: The block tried to ack the item, or left a put unfinished, such as one in
+                an uncommitted `Batch`. The transaction was rolled back.
             ValueError: The item belongs to another consumer.
         """
         with self.once_many([item]) as fresh:
@@ -193,7 +196,7 @@ class Inbox:
                 # A poisoned queue cannot make acks durable, so the markers must be kept.
                 with contextlib.suppress(Poisoned):
                     self.prune()
-            with self._database.transaction(lambda: self._complete(held, fresh)):
+            with self._transaction(held, fresh):
                 for item in list(held):
                     if identity(item) in fresh:
                         continue
@@ -210,26 +213,16 @@ class Inbox:
                 before, interrupted = uncommitted.puts_started(), interrupts()
                 with self._refusing_copies(fresh):
                     yield (pending := _WatchedList(fresh.values()))
-                # Roll back if the block was interrupted or left a put unfinished. Skip these checks
-                # if the block has settled an item, because an acked item is never redelivered and
-                # its effect must be committed.
-                if not any(item.settled for item in held):
-                    if interrupts() > interrupted:
-                        for item in held:
-                            item._unreserve()
-                        raise TransactionError(
-                            "the block caught the exception of a signal, such as Ctrl-C, so its "
-                            "work may be unfinished. The transaction was rolled back, and the "
-                            "items stay queued; catch the exception outside the block"
-                        )
-                    uncommitted.refuse_uncommitted(before)
-                ended_early = 0 < pending.reached < len(pending)
-                if ended_early and any(item._acked for item in held):
-                    # The effects of the acked items must be committed, so return only the rest.
-                    for item in pending[pending.reached - 1 :]:
-                        if not item.settled:
-                            item.release()
-                elif ended_early:
+                if interrupts() > interrupted:
+                    for item in held:
+                        item._unreserve()
+                    raise TransactionError(
+                        "the block caught the exception of a signal, such as Ctrl-C, so its work "
+                        "may be unfinished. The transaction was rolled back, and the items stay "
+                        "queued; catch the exception outside the block"
+                    )
+                uncommitted.refuse_uncommitted(before, exempt=_in_block)
+                if 0 < pending.reached < len(pending):
                     raise UnsettledItem(
                         f"the loop over once_many() ended at item {pending.reached} of "
                         f"{len(pending)}, so the transaction was rolled back and the items stay "
@@ -242,7 +235,7 @@ class Inbox:
                 for item in held:
                     stack.push(item)
                 raise
-        self.fresh += sum(not item._rejected for item in fresh.values())
+        self.fresh += len(fresh)
         self.repeats += len(held) - len(fresh)
         settled = [item.seq for item in held if item.settled]
         for item in held:
@@ -254,9 +247,23 @@ class Inbox:
         if settled:
             raise TransactionError(
                 f"item {settled[0]} was settled inside the block or its lease expired; the "
-                "transaction was committed. Extend the lease if necessary, and leave the ack to "
-                "the block"
+                "transaction was committed. Extend the lease if necessary"
             )
+
+    @contextlib.contextmanager
+    def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
+        """Run a transaction, and make every ack of the items raise until it has ended (I2)."""
+        with (
+            contextlib.ExitStack() as undo,
+            self._database.transaction(lambda: self._complete(held, fresh)),
+        ):
+            undo.callback(_in_block.discard, self._connection_id)
+            _in_block.add(self._connection_id)
+            for item in held:
+                if not item._ack_refused:  # Otherwise, an enclosing inbox will reset the flag.
+                    undo.callback(setattr, item, "_ack_refused", False)
+                    item._ack_refused = True
+            yield
 
     @contextlib.contextmanager
     def _refusing_copies(self, identities: Container[str]) -> Iterator[None]:
@@ -336,12 +343,9 @@ class Inbox:
         """Mark the markers in `fresh` as complete, just before the commit.
 
         If the block nacked or dead-lettered an item, raise TransactionError so that the transaction
-        is rolled back. If the block also acked an item, delete the rejected items' markers instead.
+        is rolled back.
         """
-        rejected = [item for item in held if item._rejected]
-        # Roll back only if the block acked no item. An acked item is never redelivered, so its
-        # effect must be committed.
-        if rejected and not any(item.settled and not item._rejected for item in held):
+        if rejected := [item for item in held if item._rejected]:
             raise TransactionError(
                 f"item {rejected[0].seq} was nacked or dead-lettered inside the block, so the "
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
@@ -349,9 +353,6 @@ class Inbox:
             )
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
         self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
-        for item in fresh.values():
-            if item._rejected:
-                self._delete_marker(item)
 
     def _ack(self, item: Item[Any]) -> None:
         try:

@@ -25,7 +25,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._core.stall import Stall
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
-from mpqueue._util import log
+from mpqueue._util import log, uncommitted
 from mpqueue._util.plural import count
 from mpqueue.codecs import registry
 from mpqueue.codecs.plain import check_json_keys
@@ -121,6 +121,7 @@ class Outbox:
         self, connection: Connection, *, table: str = _TABLE, allow_weak: bool = False
     ) -> None:
         self._database = _database.wrap(connection)
+        self._connection_id = id(connection)
         self._name = table
         self._database.table(table)
         _database.require_durable(self._database, allow_weak)
@@ -132,6 +133,9 @@ class Outbox:
 
     def add(self, body: bytes, headers: Mapping[str, str] | None = None) -> None:
         """Add an item to the current transaction. It becomes durable when the transaction commits.
+
+        If you call this method while processing an item, commit before that item is acked.
+        Otherwise, `with item:` and `task_done()` raise `UnsettledItem`.
 
         Args:
             body: The bytes to store in the queue. No codec is applied.
@@ -149,6 +153,7 @@ class Outbox:
             f"INSERT INTO {self._table} (body, headers) VALUES (?, ?)",
             [_native.body_of(body), text],
         )
+        uncommitted.record_row(self._connection_id, self._database.track_insert(self._table))
 
     def watch(self, table: str) -> None:
         """Install triggers that add an item whenever any program changes a row of a table.

@@ -39,7 +39,7 @@ from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks, interrupts
-from mpqueue._util import call_stack, log, uncommitted
+from mpqueue._util import blame, call_stack, log, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
@@ -188,7 +188,7 @@ class Tasks(FastTasks):
     def warn_unacked(self) -> None:
         """Warn once if items from get() are unacked and will therefore be redelivered.
 
-        There is no warning in a forked child or while an exception is being handled.
+        There is no warning in a forked child or while an error is being handled.
         """
         if self._pid != os.getpid():
             return
@@ -201,6 +201,8 @@ class Tasks(FastTasks):
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
                 f"the next consumer will receive again. {advice}"
             )
+        elif unacked:
+            blame.report_exit(self._path, sys.exception())
 
     @property
     def unfinished(self) -> int:
@@ -439,6 +441,8 @@ class Tasks(FastTasks):
             if thread not in self._workers:
                 self._handed_off = True
         try:
+            if found and not items:
+                blame.report_exit(self._path, sys.exception())
             if failed:
                 self._dead_letter(failed)
             if len(items) == 1:

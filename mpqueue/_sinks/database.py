@@ -1,7 +1,7 @@
 """Adapters for sqlite3 and psycopg 3 connections, used mainly by the inbox and the outbox.
 
 An adapter begins and ends transactions on the user's connection in any autocommit mode. It never
-closes the connection or changes its settings.
+closes the connection or changes its behavior.
 
 I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
     which a commit or rollback inside the block would remove.
@@ -16,7 +16,9 @@ import os
 import re
 import sqlite3
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mpqueue._util import descriptors
@@ -33,6 +35,9 @@ _SYNCHRONOUS = ("off", "normal", "full", "extra")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
+_MARK = "default_transaction_read_only"
+# For each PostgreSQL connection, an object that stands for the last transaction that set _MARK.
+_marked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 
 class WeakDurability(MpqueueError, ValueError):
@@ -76,6 +81,13 @@ class Database(Protocol):
 
     def require_transaction(self) -> None:
         """Raise TransactionError if the next statement would be autocommitted."""
+
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Return a function that tells whether the outbox row just inserted awaits its commit.
+
+        The function returns False after a commit or rollback, and if it cannot tell. It does not
+        keep the connection alive, or disturb a later transaction of another user of the connection.
+        """
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Execute a statement and return the number of changed rows."""
@@ -270,6 +282,30 @@ class Sqlite:
         if not (connection.in_transaction or begins or self._always_open):
             raise _no_transaction()
 
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Track the row by its visibility, because SQLite has no transaction IDs."""
+        query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
+        rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
+        # A connection does not support weak references, so refer to this adapter. The cycle keeps
+        # the adapter of a temporary Outbox alive until the next garbage collection.
+        self._cycle, adapter = self, weakref.ref(self)
+        return lambda: bool(rows and (alive := adapter()) and alive._is_private(table, *rows[0]))
+
+    def _is_private(self, table: str, row_id: int, key: object) -> bool:
+        """Return whether an outbox row is visible to this connection, but not to a new one."""
+        query = f"SELECT 1 FROM {table} WHERE id = ? AND hex(key) = ?", (row_id, text(key))
+        try:
+            if not (self._opened and self._connection.in_transaction):
+                return False
+            uri = f"{Path(self._opened[0]).as_uri()}?mode=ro"
+            with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
+                # A transaction that has only read may still see a row that the relay has deleted.
+                if other.execute(*query).fetchall() or not self._has_written():
+                    return False
+            return bool(sqlite3.Cursor(self._connection).execute(*query).fetchall())
+        except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
+            return False
+
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""
         with contextlib.closing(sqlite3.Cursor(self._connection)) as cursor:
@@ -410,6 +446,36 @@ class Postgres:
         idle = self._psycopg.pq.TransactionStatus.IDLE
         if self._connection.autocommit and self._connection.info.transaction_status == idle:
             raise _no_transaction()
+
+    def track_insert(self, table: str) -> Callable[[], bool]:
+        """Mark the transaction, so that its end can be detected without a query.
+
+        By the time of the check, a pool may have lent the connection to another thread, and a query
+        would run in that thread's transaction. The setting _MARK has no effect on a transaction
+        that has begun, and PostgreSQL 14 and later notify the client when it reverts.
+        """
+        with self._connection.lock:
+            unmarked = self._connection.info.parameter_status(_MARK) == "off"
+        if unmarked:
+            _marked[self._connection] = object()
+            self.run(f"SET LOCAL {_MARK} = on")
+        reference, transaction = weakref.ref(self._connection), _marked.get(self._connection)
+        in_transaction = self._psycopg.pq.TransactionStatus.INTRANS
+
+        def is_open() -> bool:
+            connection = reference()
+            if not (transaction and connection and connection.lock.acquire(blocking=False)):
+                return False
+            try:
+                return (
+                    _marked[connection] is transaction
+                    and connection.info.transaction_status == in_transaction
+                    and connection.info.parameter_status(_MARK) == "on"
+                )
+            finally:
+                connection.lock.release()
+
+        return is_open
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""

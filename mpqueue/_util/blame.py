@@ -1,7 +1,8 @@
 """Decide whether the exception that ends a `with item:` block may have come from another item.
 
 Such a failure counts as a delivery attempt. If it was the item's last attempt, the item is retried
-with no other item in flight before it can become a dead letter.
+with no other item in flight before it can become a dead letter. This module also reports a
+sys.exit() call that the item may have caused.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from mpqueue._native import cancellation_is_shutdown, interrupts
+from mpqueue._util import log
 from mpqueue._util.call_stack import running_loop
 
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
@@ -38,3 +41,20 @@ def is_shared(error: object, depth: int = 0) -> bool:
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
     return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)
+
+
+def report_exit(path: object, error: object) -> None:
+    """Log one warning if `error`, which left an item unacked, is a successful sys.exit() call.
+
+    If the item itself caused the exit, it will stop every later consumer too, with no other sign of
+    a problem. An exit that follows SIGINT or SIGTERM is not reported.
+    """
+    if not isinstance(error, SystemExit) or error.code or "_mpqueue_reported" in vars(error):
+        return
+    if not (interrupts() or cancellation_is_shutdown()):
+        vars(error)["_mpqueue_reported"] = True
+        log.warn(
+            "%s: sys.exit() was called before an item was acked, so the item stays queued. If it "
+            "is a sentinel, it will also stop the next consumer; ack it before calling sys.exit()",
+            path,
+        )

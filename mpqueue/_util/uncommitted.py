@@ -1,8 +1,8 @@
 """Refuse to ack an item while a put that its processing started is unfinished.
 
-A put is unfinished if it is in a batch that was not committed, or if it is a coroutine whose
-outcome the application has not received. If the ack came first, a crash or a later exception would
-leave the work in neither queue.
+A put is unfinished if it is in a batch or an outbox transaction that was not committed, or if it is
+a coroutine whose outcome the application has not received. If the ack came first, a crash or a
+later exception would leave the work in neither queue.
 
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
 `refuse_uncommitted()` before the ack. Only the caller's own puts count. The caller is the asyncio
@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, TypeVar, cast
 
-from mpqueue._native import count_put
+from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
 from mpqueue._util import call_stack
 from mpqueue.exceptions import UnsettledItem
@@ -30,6 +31,7 @@ _PRUNE_MIN = 16
 _KEEP_SECONDS = 10.0
 
 _UNCOMMITTED = "appended to a batch that is not committed", "Commit the batch"
+_IN_TRANSACTION = "called Outbox.add() in a transaction that is still open", "Commit it"
 _NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Await the put"
 _FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"
 
@@ -75,10 +77,42 @@ def _own_puts() -> _Puts:
 
 def record_append(entries: list[Any]) -> None:
     """Record an append to a batch, which is unfinished for as long as `entries` is not empty."""
+    _record(id(entries), entries.__len__, _UNCOMMITTED)
+
+
+def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
+    """Record the caller's latest outbox row on the connection whose id() is `connection_id`."""
+    _record(connection_id, is_uncommitted, _IN_TRANSACTION)
+
+
+def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:
     puts = _own_puts()
-    if puts.pop(key := id(entries), None) is None and len(puts) >= puts.prune_at:
+    if puts.pop(key, None) is None and len(puts) >= puts.prune_at:
         puts.prune()
-    puts[key] = count_put(), entries.__len__, _UNCOMMITTED
+    puts[key] = count_put(), is_unfinished, advice
+
+
+class _Call:
+    """An argument of a put's coroutine, whose finalizer notices that the put never started.
+
+    A task that is canceled before its first step runs none of the coroutine's code.
+    """
+
+    started = False
+
+    def __del__(self) -> None:
+        if not self.started:
+            _warn_if_exiting()
+
+
+def _warn_if_exiting() -> None:
+    if is_shutdown(None):
+        warnings.warn(
+            "asyncio.run() canceled a task of AsyncQueue.put() or put_many() at exit, so its items "
+            "may not be in the queue; await the task before the main coroutine ends",
+            RuntimeWarning,
+            stacklevel=1,
+        )
 
 
 def recorded(function: F) -> F:
@@ -89,16 +123,26 @@ def recorded(function: F) -> F:
     import asyncio
     import inspect
 
+    def own_task() -> Any:
+        """Return the current task if it consists of only the put, and otherwise None."""
+        task: Any = call_stack.running_loop() and asyncio.current_task()
+        code = task and getattr(task.get_coro(), "cr_code", None)
+        return task if code is cast(Any, run).__code__ else None
+
     @functools.wraps(function)
-    async def run(puts: _Puts, number: int, args: Any, options: Any) -> Any:
+    async def run(call: _Call, puts: _Puts, number: int, args: Any, options: Any) -> Any:
+        call.started = True
         try:
             return await function(*args, **options)
+        except asyncio.CancelledError:
+            if own_task():
+                _warn_if_exiting()
+            raise
         except Exception:
             # If the put runs as a separate task, as with create_task(q.put(...)), the application
             # may never see this exception. Treat the put as unfinished until the exception is
             # retrieved.
-            task: Any = call_stack.running_loop() and asyncio.current_task()
-            if task and getattr(task.get_coro(), "cr_code", None) is sys._getframe().f_code:
+            if task := own_task():
                 if len(puts) >= puts.prune_at:
                     puts.prune()
                 failed = weakref.ref(task)
@@ -114,7 +158,7 @@ def recorded(function: F) -> F:
     def start(*args: Any, **options: Any) -> Any:
         puts, number = _own_puts(), count_put()
         puts[-number] = number, object, _NOT_AWAITED  # A negative key cannot be an id().
-        return run(puts, number, args, options)
+        return run(_Call(), puts, number, args, options)
 
     # Mark the wrapper as a coroutine function, because libraries such as unittest.mock check that.
     if sys.version_info >= (3, 12):
@@ -155,18 +199,29 @@ def record_unchecked_ack() -> None:
         puts.overtaken = next(unfinished, 0)
 
 
-def refuse_uncommitted(before: int) -> None:
+def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     """Raise UnsettledItem if a put that the caller started since `before` is unfinished.
 
-    `before` is the value that `puts_started()` returned when the item was received.
+    `before` is the value that `puts_started()` returned when the item was received. `exempt` has
+    the id() of each connection whose transaction will be committed before the ack.
     """
     if puts_started() == before or (puts := _own_puts()).is_suspended():
         return
-    for number, is_unfinished, (cause, remedy) in reversed(list(puts.values())):
+    for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
             return
+        if key in exempt:
+            continue
         if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):
             raise UnsettledItem(
                 f"the code that processed the item {cause}, so an ack could lose the work. Nothing "
                 f"was acked. {remedy} before the item is acked"
             )
+
+
+def refuse_ack(seq: int) -> None:
+    """Raise UnsettledItem for an explicit ack during the item's inbox transaction."""
+    raise UnsettledItem(
+        f"cannot ack item {seq} inside Inbox.once() or once_many(), because the transaction could "
+        "still be rolled back. Nothing was acked. Remove the call, and leave the ack to the block"
+    )

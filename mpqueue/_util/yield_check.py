@@ -13,6 +13,7 @@ import sys
 from types import CodeType, FrameType
 
 from mpqueue._util.code_cache import code_cache
+from mpqueue._util.control_flow import ControlFlow
 from mpqueue.exceptions import UnsettledItem
 
 _ENTER = ("__enter__", "__aenter__")
@@ -25,7 +26,8 @@ def refuse_yield(depth: int = 0) -> None:
 
     The check applies to the innermost `with` block on the call stack, so it also works if the item
     is entered through a wrapper or an `ExitStack`. A generator that implements a context manager
-    may yield, and the check then applies to its caller's block instead.
+    may yield, and the check then applies to its caller's block instead. Any generator may yield a
+    constant, because that cannot pass the item to the caller.
 
     Args:
         depth: The number of frames to skip, starting with the caller's.
@@ -33,26 +35,26 @@ def refuse_yield(depth: int = 0) -> None:
     frame: FrameType | None = sys._getframe(1 + depth)
     while frame is not None:
         code, caller = frame.f_code, frame.f_back
-        yields = None if code.co_name in _ENTER else _block_yields(code, frame.f_lasti)
-        if yields is not None:
-            if not yields:
-                return
-            if caller is None or caller.f_code.co_name not in _ENTER:
-                raise UnsettledItem(
-                    f"{code.co_qualname}() yields inside the `with` block at {code.co_filename}:"
-                    f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
-                    "even if the previous one has not been processed. Nothing was acked. Yield "
-                    "the item itself, and use `with item:` in the code that processes it"
-                )
+        is_manager = caller is not None and caller.f_code.co_name in _ENTER
+        yields = None if code.co_name in _ENTER else _block_yields(code, frame.f_lasti, is_manager)
+        if yields is False:
+            return
+        if yields and not is_manager:
+            raise UnsettledItem(
+                f"{code.co_qualname}() yields inside the `with` block at {code.co_filename}:"
+                f"{frame.f_lineno}, which would ack as soon as the next value is requested, "
+                "even if the previous one has not been processed. Nothing was acked. Yield "
+                "the item itself, and use `with item:` in the code that processes it"
+            )
         frame = caller
 
 
 @code_cache
-def _block_yields(code: CodeType, offset: int) -> bool | None:
+def _block_yields(code: CodeType, offset: int, constants: bool) -> bool | None:
     """Return whether the `with` block of the call at bytecode `offset` contains a yield.
 
     That is the block that the call enters, or else the innermost block that encloses the call.
-    Return None if there is neither.
+    Return None if there is neither. A yield of a constant counts only if `constants` is true.
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """
@@ -72,7 +74,11 @@ def _block_yields(code: CodeType, offset: int) -> bool | None:
     block = next((target for target in handlers(body.offset) if target in exits), None)
     if block is None:
         return None
-    return any(block in handlers(each.offset) for each in bytecode if follows_yield(each))
+    flow = ControlFlow(code)
+    return any(
+        block in handlers(each.offset) and (constants or not flow.yields_constant(each.offset))
+        for each in filter(follows_yield, bytecode)
+    )
 
 
 def follows_yield(instruction: dis.Instruction) -> bool:

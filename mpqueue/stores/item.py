@@ -33,6 +33,7 @@ class Delivery:
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
     acked: bool = False
+    ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
     # The thread or task that is processing the item, as `retries.owner()` describes it.
@@ -223,6 +224,15 @@ class StoreItem(Generic[T]):
     def _acked(self) -> bool:
         return self._delivery is not None and self._delivery.acked
 
+    @property
+    def _ack_refused(self) -> bool:
+        return self._delivery is not None and self._delivery.ack_refused
+
+    @_ack_refused.setter
+    def _ack_refused(self, refused: bool) -> None:
+        if self._delivery is not None:
+            self._delivery.ack_refused = refused
+
     def _unreserve(self) -> None:
         """Undo the delivery. Do nothing if the item is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):
@@ -274,6 +284,7 @@ class StoreItem(Generic[T]):
             self._settled = True
         elif is_shutdown(error):
             self._unreserve()
+            blame.report_exit(self._consumer.queue.path, error)
         elif self._consumer._holds(self):
             reason = f"{kind.__name__}: {error}"
             if blame.is_shared(error, depth=1):

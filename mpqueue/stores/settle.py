@@ -11,6 +11,7 @@ from mpqueue import stores
 from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
+from mpqueue._util import uncommitted
 from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -53,7 +54,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self._check()
             current = [item.seq for item in items if self._has(item)]
-            self._begin_commit(current)
+            self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
         self._settle(current, durable)
         for item in items:
@@ -85,9 +86,15 @@ class SettleMixin(InFlight[T], Generic[T]):
                 )
             in_flight = self._in_flight.items()
             below = [each for each, delivery in in_flight if each < seq and delivery.received]
-            self._begin_commit(below)
+            self._begin_ack(below)
         self._settle(below)
         return len(below)
+
+    def _begin_ack(self, seqs: Sequence[int]) -> None:
+        for seq in seqs:
+            if self._in_flight[seq].ack_refused:
+                uncommitted.refuse_ack(seq)
+        self._begin_commit(seqs)
 
     def _settle(self, seqs: Sequence[int], durable: bool = False) -> None:
         queue = self.queue

@@ -3,6 +3,39 @@
  * I1. ack_many acks nothing unless every item was delivered by this consumer. */
 #include "python/module.h"
 
+/* The number of items whose `ack_refused` is set. It usually saves items_check_ack() its search. */
+static long acks_refused;
+
+int item_refuse_ack(const struct item_object *item)
+{
+    const unsigned long long seq = item->seq;
+    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
+    Py_XDECREF(module ? PyObject_CallMethod(module, "refuse_ack", "K", seq) : NULL);
+    Py_XDECREF(module);
+    return -1;
+}
+
+static int items_check_ack(const struct role *role, uint64_t seq)
+{
+    for (struct item_object *item = role->handle->items; acks_refused && item; item = item->next)
+        if (item->ack_refused && !item->settled && item->role == role && item->seq < seq)
+            return item_refuse_ack(item);
+    return 0;
+}
+
+PyObject *item_get_ack_refused(PyObject *object, void *Py_UNUSED(closure))
+{
+    return PyBool_FromLong(((struct item_object *)object)->ack_refused);
+}
+
+int item_set_ack_refused(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
+{
+    struct item_object *self = (struct item_object *)object;
+    acks_refused += (value == Py_True) - self->ack_refused;
+    self->ack_refused = value == Py_True;
+    return 0;
+}
+
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
 {
     struct consumer_object *self = (struct consumer_object *)object;
@@ -49,6 +82,10 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
             !item_check_owner(self, object)) {
             PyMem_Free(numbers);
             return -1;
+        }
+        if (UNLIKELY(item->ack_refused)) {
+            PyMem_Free(numbers);
+            return item_refuse_ack(item);
         }
         numbers[unacked] = item->seq;
         tokens[unacked] = item->token;
@@ -99,7 +136,7 @@ PyObject *consumer_ack_up_to(PyObject *object, PyObject *number)
     if (number_parse(number, "seq", &seq) < 0)
         return NULL;
     struct role *role = role_of(self);
-    if (!role)
+    if (!role || items_check_ack(role, seq) < 0)
         return NULL;
     struct mpq_error error;
     mpq_status status = mpq_ack_up_to(role->consumer, seq, &acked, &error);

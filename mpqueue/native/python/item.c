@@ -12,6 +12,8 @@
 
 int item_ack(struct item_object *item, bool durable)
 {
+    if (UNLIKELY(item->ack_refused))
+        return item_refuse_ack(item);
     struct mpq_error error;
     mpq_status status = role_check(item->role, &error);
     if (LIKELY(status == MPQ_OK))
@@ -185,7 +187,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->token = item->token;
     self->attempts = item->attempts;
     self->settled = peeked;
-    self->acked = 0;
+    self->acked = self->ack_refused = 0;
     self->ext = self->on_drop = self->outputs = self->owner_task = NULL;
     self->owner_thread = 0;
     self->rejected = self->started = 0;
@@ -358,6 +360,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
+        exit_report(self->role, value);
         Py_RETURN_FALSE;
     }
     /* The block tried to nack, release, requeue or dead-letter the item, and that call failed or is
@@ -716,6 +719,7 @@ static PyGetSetDef item_attributes[] = {
      "A new dict containing the item's headers, which is empty if there are none.", NULL},
     {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
+    {"_ack_refused", item_get_ack_refused, item_set_ack_refused, "See mpqueue.inbox.", NULL},
     {"_codec_name", item_get_codec_name, NULL, "The codec name of the item's queue.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},

@@ -188,6 +188,7 @@ struct item_object {
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
     char acked;
+    char ack_refused; /* an inbox has not yet committed the effect of the item */
 };
 
 struct typed_object {
@@ -568,6 +569,10 @@ PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs
                        PyObject *kwnames);
 PyObject *consumer_ack_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
                             PyObject *kwnames);
+/* Raises UnsettledItem for an item whose `ack_refused` is set, and returns -1. */
+int item_refuse_ack(const struct item_object *item);
+PyObject *item_get_ack_refused(PyObject *object, void *closure);
+int item_set_ack_refused(PyObject *object, PyObject *value, void *closure);
 PyObject *consumer_ack_up_to(PyObject *object, PyObject *number);
 PyObject *consumer_rewind(PyObject *object, PyObject *ignored);
 PyObject *consumer_checkpoint(PyObject *object, PyObject *ignored);
@@ -680,6 +685,8 @@ PyObject *module_is_shutdown(PyObject *module, PyObject *error);
 /* Returns true if the exception `error` may be ending the `with` blocks of several items, so that
  * it cannot be attributed to one of them. Never raises. */
 bool is_shared_failure(PyObject *error);
+/* Logs a warning if `error` comes from a sys.exit() call that no signal caused. Never raises. */
+void exit_report(struct role *role, PyObject *error);
 /* Returns the current values of the event counters for this thread and asyncio task. Never
  * raises. */
 struct block_events block_events(struct state *state);

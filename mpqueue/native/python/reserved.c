@@ -448,6 +448,8 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
     struct reserved_object *self = (struct reserved_object *)object;
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        if (!self->settled)
+            exit_report(self->role, value);
         const bool failed = !is_shutdown(value);
         PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
         for (size_t i = 0; text && !self->settled && i < self->count; i++)

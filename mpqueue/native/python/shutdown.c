@@ -108,6 +108,19 @@ bool is_shared_failure(PyObject *error)
     return shared;
 }
 
+void exit_report(struct role *role, PyObject *error)
+{
+    if (!PyErr_GivenExceptionMatches(error, PyExc_SystemExit) || role_check(role, NULL) != MPQ_OK)
+        return;
+    PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._util.blame") : NULL;
+    if (module)
+        Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, "report_exit", "OO", path, error)));
+    error_ignore();
+    Py_XDECREF(module);
+    Py_XDECREF(path);
+}
+
 PyObject *module_is_shutdown(PyObject *Py_UNUSED(module), PyObject *error)
 {
     return PyBool_FromLong(is_shutdown(error));

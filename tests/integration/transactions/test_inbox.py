@@ -168,10 +168,10 @@ def test_settling_the_item_inside_the_block_is_detected(backend: Backend, q: mpq
     with q.consumer() as c, Inbox(connection, c) as inbox:
         item = c.reserve(0)
         assert item is not None
-        with pytest.raises(TransactionError, match="leave the ack to the block"), inbox.once(item):
+        with pytest.raises(mpqueue.UnsettledItem, match="leave the ack"), inbox.once(item):
             _effect(connection, item)
             item.ack()
-        assert backend.effects() == [1]
+        assert (backend.effects(), len(q)) == ([], 1)
         with pytest.raises(TransactionError, match="already settled"), inbox.once(item):
             pytest.fail("the block must not run")
 
@@ -410,11 +410,11 @@ def test_a_batch_with_an_ack_and_a_nack_loses_neither(backend: Backend, q: mpque
     q.put_many([b"1", b"2"])
     with q.consumer() as c, Inbox(connection, c) as inbox:
         first, second = items = c.reserve_many(2)
-        with pytest.raises(TransactionError, match="was committed"), inbox.once_many(items):
+        with pytest.raises(mpqueue.UnsettledItem, match="cannot ack"), inbox.once_many(items):
             _effect(connection, first)
-            first.ack()
             second.nack()
-        assert _drain(connection, c, inbox) == [True]
+            first.ack()
+        assert _drain(connection, c, inbox) == [True, True]
     assert backend.effects() == [1, 2]
 
 

@@ -76,14 +76,18 @@ def test_one_delivery_can_use_two_databases(consumer: Any, inbox: Any, tmp_path:
     assert len(consumer.queue) == 0
 
 
-def test_leaving_a_loop_early_commits_only_the_acked_items(consumer: Any, inbox: Any) -> None:
-    consumer.queue.put_many([b"stop", b"last"])
-    error = pytest.raises(TransactionError, match="was committed")
-    with error, inbox.once_many(consumer.reserve_many(3)) as fresh:
-        for item in fresh:
-            if item.body == b"stop":
-                break
-            item.ack()
+@pytest.mark.parametrize("method", ["ack", "ack_many", "ack_up_to"])
+def test_an_ack_before_the_commit_is_refused(consumer: Any, inbox: Any, method: str) -> None:
+    consumer.queue.put_many([b"a", b"b", b"c"])
+
+    def ack(item: Any) -> None:
+        getattr(consumer, method)({"ack": item, "ack_many": [item]}.get(method, item.seq + 1))
+
+    unrelated, *items = consumer.reserve_many(4)
+    with pytest.raises(mpqueue.UnsettledItem, match="cannot ack"), inbox.once_many(items):
+        ack(unrelated)
+        ack(items[0])
+        raise ConnectionError
     with inbox.once_many(consumer.reserve_many(3)) as fresh:
-        assert [item.body for item in fresh] == [b"stop", b"last"]
+        assert [item.body for item in fresh] == [b"a", b"b", b"c"]
     assert inbox.fresh == 3

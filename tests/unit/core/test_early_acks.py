@@ -6,14 +6,14 @@ import asyncio
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mpqueue
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue import pipeline
 from mpqueue._core import retries
 from mpqueue.aio import AsyncQueue
@@ -226,3 +226,43 @@ def test_a_possible_retry_without_a_delay_is_reported_once(
     assert put("home") == put("home") == first
     q.task_done()
     assert (len(q), caplog.text.count("that retry will not happen")) == (1, 1)
+
+
+def test_a_block_may_yield_a_constant(q: Any) -> None:
+    def steps(consumer: Any) -> Any:
+        with consumer.reserve():
+            yield "working"
+
+    def values(consumer: Any) -> Any:
+        with contextmanager(steps)(consumer) as value:
+            yield value
+
+    q.put(b"job")
+    with q.consumer() as consumer:
+        with pytest.raises(mpqueue.UnsettledItem, match="yields inside"):
+            next(values(consumer))
+        assert [len(q) for _ in steps(consumer)] == [1]
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize("how", ["item", "batch", "store", "task_done", "get", "signal"])
+def test_an_exit_on_a_sentinel_is_reported(run_python: RunPython, spool: Path, how: str) -> None:
+    script = """
+        import logging, signal, sys, mpqueue
+        from mpqueue.stores import MemoryStore, StoreQueue
+        logging.basicConfig(stream=sys.stdout)
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        how = sys.argv[2]
+        with StoreQueue(MemoryStore()) if how == "store" else mpqueue.Queue(sys.argv[1]) as q:
+            q.put(b"stop")
+            if how in ("get", "task_done"):
+                q.get()
+                try:
+                    sys.exit()
+                finally:
+                    if how == "task_done":
+                        q.task_done()
+            with q.consumer() as c, c.reserve_buffer(1) if how == "batch" else c.reserve():
+                signal.raise_signal(signal.SIGTERM) if how == "signal" else sys.exit()
+    """
+    assert run_python(script, spool, how).count("is a sentinel") == (how != "signal")

@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -254,3 +254,26 @@ def test_the_check_does_not_discard_the_work_of_acked_items(
                     batch.append(value)
                     q.task_done(value)
         assert (len(q), len(out)) == (0, 4)
+
+
+@pytest.mark.parametrize("started", [False, True])
+def test_a_put_task_that_is_canceled_at_exit_is_reported(out: mpqueue.Queue, started: bool) -> None:
+    target = AsyncQueue(out)
+
+    async def main() -> None:
+        asyncio.create_task(target.put(b"job"))  # noqa: RUF006
+        if not started:
+            raise SystemExit
+
+    async def blocked(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    with (
+        mock.patch.object(mpqueue.Queue, "_claim", return_value=None),
+        mock.patch.object(AsyncQueue, "_claim_in_order", blocked),
+        pytest.warns(RuntimeWarning, match="canceled a task"),
+        suppress(SystemExit),
+    ):
+        asyncio.run(main())
+    assert len(out) == 0
+    asyncio.run(target.close())

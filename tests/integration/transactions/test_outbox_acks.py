@@ -1,0 +1,87 @@
+"""An item is not acked while an outbox row that its processing added is uncommitted."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import mpqueue
+from conftest import OpenQueue
+from databases import Backend
+from mpqueue.inbox import Inbox
+from mpqueue.outbox import Outbox
+
+
+@pytest.fixture
+def consumer(open_queue: OpenQueue) -> Iterator[Any]:
+    q = open_queue()
+    q.put(b"job")
+    with q.consumer() as consumer:
+        yield consumer
+
+
+def test_a_block_requires_the_commit(backend: Backend, consumer: Any) -> None:
+    box = Outbox(connection := backend.connect())
+    for _ in range(2):  # The second row is not the first one of its transaction.
+        with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve(0):
+            box.add(b"result")
+    connection.rollback()
+    with consumer.reserve(0):
+        box.add(b"result")
+        connection.commit()
+        connection.close()
+    assert (len(consumer.queue), backend.count("mpqueue_outbox")) == (0, 1)
+
+
+def test_task_done_requires_the_commit(backend: Backend, open_queue: OpenQueue) -> None:
+    q, box = open_queue(), Outbox(connection := backend.connect())
+    q.put(b"job")
+    box.add(q.get())
+    with pytest.raises(mpqueue.UnsettledItem, match="Outbox"):
+        q.task_done()
+    assert len(q) == 1
+    connection.commit()
+    q.task_done()
+    assert len(q) == 0
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback", "relay"])
+@pytest.mark.parametrize("adds", [False, True])
+def test_a_later_transaction_does_not_prevent_the_ack(
+    backend: Backend, consumer: Any, end: str, adds: bool
+) -> None:
+    options = {"check_same_thread": False} if backend.kind == "sqlite" else {}
+    box = Outbox(connection := backend.connect(**options))
+    with ThreadPoolExecutor(1) as other, consumer.reserve():
+        box.add(b"result")
+        connection.rollback() if end == "rollback" else connection.commit()
+        if end == "relay":
+            backend.admin.execute("DELETE FROM mpqueue_outbox")
+            backend.admin.commit()
+        connection.execute("INSERT INTO effects VALUES (1)")
+        if adds:
+            other.submit(box.add, b"result").result()
+    assert (len(consumer.queue), backend.effects()) == (0, [])
+    connection.commit()
+    assert backend.effects() == [1]
+
+
+def test_the_transaction_of_an_inbox_is_exempt(backend: Backend, consumer: Any) -> None:
+    box = Outbox(connection := backend.connect())
+    with consumer.reserve() as item, Inbox(connection, consumer).once(item):
+        box.add(b"result")
+    assert (len(consumer.queue), backend.count("mpqueue_outbox")) == (0, 1)
+
+
+def test_a_temporary_outbox_is_checked(backend: Backend, consumer: Any) -> None:
+    connection = backend.connect()
+    gc.disable()
+    try:
+        with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve():
+            Outbox(connection).add(b"result")
+    finally:
+        gc.enable()
