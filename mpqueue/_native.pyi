@@ -280,6 +280,7 @@ class Queue(Generic[_T]):
         key: bytes | str | None = None,
         delay: float | None = None,
         metadata: tuple[bytes, int, int, int, bytes] | None = None,
+        import_key: bool = False,
         /,
     ) -> tuple[int, int | None]: ...
     @overload
@@ -291,6 +292,7 @@ class Queue(Generic[_T]):
         key: bytes | str | None = None,
         delay: float | None = None,
         metadata: tuple[bytes, int, int, int, bytes] | None = None,
+        import_key: bool = False,
         /,
     ) -> tuple[int, int | None] | None: ...
     def _check_key(self, key: bytes | str, /) -> None: ...

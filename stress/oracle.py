@@ -67,7 +67,24 @@ class Puts:
     refused: set[tuple[int, int]] = field(default_factory=set)
 
 
-def _puts(directory: Path, verdict: Verdict) -> Puts:
+def _separate_released(deliveries: list[Delivery], scenario: Scenario) -> set[int]:
+    """Return the seqs of the keyed items that may have been dead-lettered.
+
+    Their keys may have been put again, so each of these items is renumbered to -seq.
+    """
+    if not scenario.uses("dead_letters", "max_attempts"):
+        return set()
+    keyed = [each for each in deliveries if each.producer == SHARED]
+    failed = {
+        each.origin for each in keyed if each.attempts > 1 or each.nacked or each.seq != each.origin
+    }
+    for each in keyed:
+        if each.origin in failed:
+            each.n = -each.origin
+    return failed
+
+
+def _puts(directory: Path, released: set[int], verdict: Verdict) -> Puts:
     """Read the producers' ledgers; check that all puts of one key returned the same seq."""
     puts = Puts()
     verdict.counts["deduplicated"] = 0
@@ -85,6 +102,7 @@ def _puts(directory: Path, verdict: Verdict) -> Puts:
                 elif kind == "x":
                     puts.refused.add((producer, n + i))
                 else:
+                    n = -value if value in released else n
                     verdict.counts["deduplicated"] += (SHARED, n) in puts.accepted
                     if puts.accepted.setdefault((SHARED, n), value) != value:
                         verdict.report(f"key {n}: accepted twice")
@@ -252,10 +270,10 @@ def _check_progress(
 def judge(directory: Path, scenario: Scenario) -> Verdict:
     """Read all ledgers of one storm and run every check."""
     verdict = Verdict()
-    puts = _puts(directory, verdict)
-    accepted = puts.accepted
     reserves = _reserves(directory, scenario, verdict)
     deliveries = reserves.deliveries
+    puts = _puts(directory, _separate_released(deliveries, scenario), verdict)
+    accepted = puts.accepted
     boots = [int(at) for _, at in ledger.read(directory / "boots")]
     where: dict[tuple[int, int], int] = {}
     for delivery in deliveries:

@@ -34,6 +34,7 @@ class _PerThread(threading.local):
     # The deduplication key that this thread last read from `StoreItem.key`, and the UUID of the
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
+    attempts = 0  # The attempt count of that item.
     # The thread and task that started the put which this thread is running in `call_as()`.
     caller: Caller | None = None
 

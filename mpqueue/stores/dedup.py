@@ -9,6 +9,8 @@ I1  A key is written in the same commit as its item.
 I2  A key is indexed as soon as its put has a sequence number. A concurrent put with the same key
     waits for that commit, and retries if the commit wrote nothing.
 I3  If a commit writes nothing, the committed keys that it evicted return to the index.
+I4  The commit that stores a dead letter deletes its key. The key leaves the index before that
+    commit, so whoever reads the dead letter can put it again.
 """
 
 from __future__ import annotations
@@ -42,8 +44,13 @@ def checked_keys(keys: Iterable[object]) -> list[bytes | None]:
     return [None if key is None else checked(key) for key in keys]
 
 
+def hash_of(key: bytes) -> bytes:
+    """Return the hash under which a key is stored."""
+    return hashlib.blake2b(key, digest_size=16).digest()
+
+
 class DedupWindow:
-    """The most recent deduplication keys. All methods except `hashes` need the queue's lock."""
+    """The most recent deduplication keys. Only `hashes` and `seq_of` need no lock."""
 
     def __init__(self, store: Store, window: int | None) -> None:
         """Load the newest `window` keys and delete the older ones. None disables deduplication."""
@@ -67,11 +74,25 @@ class DedupWindow:
             raise OptionsMismatch(
                 f"{path}: deduplication is not enabled; open the queue with key_window"
             )
-        digest = hashlib.blake2b
-        return [None if key is None else digest(key, digest_size=16).digest() for key in keys]
+        return [None if key is None else hash_of(key) for key in keys]
 
     def __len__(self) -> int:
         return len(self._known)
+
+    def seq_of(self, name: bytes | None) -> int | None:
+        """Return the sequence number for a key hash, or None if the key is not remembered."""
+        return None if name is None else self._known.get(name)
+
+    def release(self, name: bytes, seq: int) -> None:
+        """Remove a key hash from the index, unless an item other than `seq` now has that key."""
+        self._evicted = {new: old for new, old in self._evicted.items() if old != (name, seq)}
+        if self._known.get(name) == seq:
+            del self._known[name]
+
+    def restore(self, name: bytes, seq: int) -> None:
+        """Undo `release` after a failed commit. The key becomes the newest one."""
+        if self.window is not None:
+            self._known.setdefault(name, seq)
 
     def fresh(self, hashes: Sequence[bytes | None]) -> list[int]:
         """Return the indexes of the items that have no key or are the first with a new key."""

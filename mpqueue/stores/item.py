@@ -128,6 +128,7 @@ class StoreItem(Generic[T]):
         if key is not None and len(key) > 1 and self._delivery is not None:
             if retries.this_thread.key != (last := (key, self._consumer.queue.uuid)):
                 retries.this_thread.key = last
+            retries.this_thread.attempts = self.attempts
             return retries.this_thread.key[0]
         return key
 

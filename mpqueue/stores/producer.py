@@ -34,7 +34,7 @@ from mpqueue.exceptions import (
 )
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op, errno_of
-from mpqueue.stores.dedup import DedupWindow, checked, checked_keys
+from mpqueue.stores.dedup import DedupWindow, checked, checked_keys, hash_of
 from mpqueue.stores.delays import Delays
 from mpqueue.stores.entry import Entry, key_of
 from mpqueue.stores.in_flight import POLL_S
@@ -290,10 +290,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         caller, wanted = retries.caller(), set(seqs)
         for seq, delivery in consumer._in_flight.copy().items():
             if delivery.owner is not None and delivery.owner in caller:
-                # The key of a requeued or redriven item refers to the sequence number in its ID.
-                origin = extension.unpack(delivery.extension).get(layout.EXT_ORIGIN)
-                parts = extension.unpack_origin(origin).split(":") if origin else [""]
-                if seq in wanted or (parts[0] == self.uuid and int(parts[2]) in wanted):
+                metadata = extension.unpack(delivery.extension)
+                # The key of a requeued item refers to an earlier sequence number. A later one
+                # belongs to another item that was put after the key was released.
+                first = self._dedup.seq_of(hash_of(metadata.get(layout.EXT_KEY, b"")))
+                if first is not None and first <= seq and first in wanted:
                     return True
         return False
 
@@ -304,12 +305,17 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         timeout: float | None,
     ) -> list[int]:
         """Put the items that are not duplicates, and return a sequence number for every item."""
-        delivered, uuid = retries.this_thread.key
-        if delivered and uuid == self.uuid and any(key is delivered for key in keys):
-            raise retries.same_key(self.path)
         cipher = self._cipher
         stored = keys if cipher is None else [key and cipher.encrypt_key(key) for key in keys]
         hashes = self._dedup.hashes(stored, self.path)
+        delivered, uuid = retries.this_thread.key
+        if delivered and any(
+            key is delivered and self._dedup.seq_of(hashes[at]) for at, key in enumerate(keys)
+        ):
+            if uuid == self.uuid:
+                raise retries.same_key(self.path)
+            if retries.this_thread.attempts == 1:
+                retries.warn_same_key(self.path)
         keyed = [
             (body, ext if key is None else ext + extension.pack({layout.EXT_KEY: key}))
             for (body, ext), key in zip(bodies, stored, strict=True)

@@ -16,7 +16,8 @@ from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
-from mpqueue.stores.entry import ATTEMPTS, ITEMS, key_of
+from mpqueue.stores.dedup import hash_of
+from mpqueue.stores.entry import ATTEMPTS, ITEMS, KEYS, key_of
 from mpqueue.stores.in_flight import InFlight
 from mpqueue.stores.item import StoreItem
 
@@ -283,6 +284,17 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self.queue._counters["dead_items"] += 1
 
+    def _release_key(self, item: StoreItem[T]) -> tuple[bytes, int] | None:
+        """Release an item's deduplication key in memory, and return its stored hash and seq."""
+        key = extension.unpack(item._extension).get(layout.EXT_KEY)
+        seq = int(item.id.rpartition(":")[2])
+        # Compare the hash, because sequence numbers can be reused.
+        if key is None or self.queue.store.get(key_of(KEYS, seq)) != (name := hash_of(key)):
+            return None
+        with self._lock:
+            self.queue._dedup.release(name, seq)
+        return name, seq
+
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
@@ -316,11 +328,14 @@ class SettleMixin(InFlight[T], Generic[T]):
         # An inbox recognizes an item by its ID and put time, so a redrive must restore that time.
         original = extension.integer(extension.unpack(item._extension), layout.EXT_ENQUEUED)
         requeued = to is self.queue
+        ops, released = self._removal(item.seq), None
         try:
+            if layout.EXT_REASON in metadata and (released := self._release_key(item)):
+                ops.append((key_of(KEYS, released[1]), None))
             to._put(
                 [(moved.body, moved.extension)],
                 timeout,
-                self._removal(item.seq),
+                ops,
                 enqueued_at=moved.enqueued_at if requeued else original,
                 bounded=not requeued,
             )
@@ -329,6 +344,9 @@ class SettleMixin(InFlight[T], Generic[T]):
                 item._settled = True
                 self._forget([item.seq])
             else:
+                if released:
+                    with self._lock:
+                        self.queue._dedup.restore(*released)
                 self._abort_commit([item.seq])
             raise
         item._settled = True

@@ -277,7 +277,7 @@ class _Importer:
                 continue
             identity = _identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
             try:
-                seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata)
+                seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata, True)
             except (Full, LockTimeout, NoSpace, ValueError):
                 yield entry
                 continue
@@ -427,10 +427,13 @@ class _Importer:
         until `Stall` finds that the consumer makes no progress. A full disk is not waited for.
         """
         claim, metadata = self._queue._claim, entry.metadata or framing.Metadata()
+        derived = key not in (None, entry.key)
         stall = Stall(self._queue, self._stall_timeout)
         while True:
             try:
-                seq, ticket = claim(entry.body, entry.headers, _POLL_S, key, None, metadata)
+                seq, ticket = claim(
+                    entry.body, entry.headers, _POLL_S, key, None, metadata, derived
+                )
                 break
             except NoSpace:
                 output.report("the disk is full; free some space")

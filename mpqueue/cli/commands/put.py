@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import itertools
 import os
 import sys
@@ -215,14 +216,20 @@ def run(args: argparse.Namespace) -> int:
         # With --key-from, reject items that were read from this same queue. The selected field may
         # be the key with which the item was first put, so the item would be dropped as a duplicate
         # of itself. `--jsonl --key-from id` is allowed, because the ID was not that key.
-        own = _own_uuids(queue) if key_from and (form, key_from) != ("jsonl", "id") else ()
+        # Dead letters are also allowed, because their keys were released.
+        checked = key_from and (form, key_from) != ("jsonl", "id")
+        own = _uuids(Path(queue.path)) if checked else ()
+        # The dead-letter queue may not exist until its first item arrives.
+        dead = functools.cache(lambda: _uuids(Path(queue.dead.path)))
         try:
             if args.file is not None:
                 with open(args.file, "rb") as file, output.attribute_errors_to(args.file):
                     body = framing.read_whole(file.fileno(), max_size)
                 batches = iter([[framing.Entry(body, None, key)]])
             elif batches is None:
-                batches = framing.read_batches(sys.stdin.fileno(), form, max_size, key_from, own)
+                batches = framing.read_batches(
+                    sys.stdin.fileno(), form, max_size, key_from, own, dead
+                )
             stdin = sys.stdin.fileno() if args.file is None else None
             for entries in framing.decodable(batches, queue.options.codec, stdin):
                 if any(pipe_format.comes_from(sys.stdin.fileno(), uuid) for uuid in own):
@@ -249,12 +256,11 @@ def run(args: argparse.Namespace) -> int:
     return exit_codes.OK
 
 
-def _own_uuids(queue: mpqueue.Queue) -> tuple[str, ...]:
-    """Return the UUIDs of the queue and, if it exists, its dead-letter queue."""
-    own = queues.uuids(queues.meta(queue.path))
+def _uuids(path: Path) -> tuple[str, ...]:
+    """Return the UUIDs of a queue, or an empty tuple if it does not exist."""
     with contextlib.suppress(NotAQueue):
-        own += queues.uuids(queues.meta(Path(queue.path, "dead")))
-    return own
+        return queues.uuids(queues.meta(path))
+    return ()
 
 
 def _headers(texts: Sequence[str]) -> dict[str, str]:

@@ -122,6 +122,7 @@ def read_batches(
     max_size: int = FRAME_MAX,
     key_from: str | None = None,
     own: tuple[str, ...] = (),
+    dead: Callable[[], tuple[str, ...]] = tuple,
 ) -> Iterator[list[Entry]]:
     """Read items from a descriptor, and yield the complete ones after each read() call.
 
@@ -137,6 +138,7 @@ def read_batches(
             If it is None, a JSON line with a deduplication key is rejected, because the key would
             be discarded.
         own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
+        dead: Returns the UUIDs of their dead-letter queue, whose items are accepted.
 
     Raises:
         UsageError: The input is malformed.
@@ -148,7 +150,9 @@ def read_batches(
                 "has a deduplication key, which would be discarded (use `mpqueue import`)"
             )
         if own and any(str(value.get(name)).startswith(own) for name in ("id", "location")):
-            raise InvalidEntry(pipe_format.OWN_ITEM)
+            location = str(value.get("location"))
+            if "dead_at" not in value and not location.startswith(dead()):
+                raise InvalidEntry(pipe_format.OWN_ITEM)
         return parse_entry(value, key_from)
 
     if form == "jsonl":

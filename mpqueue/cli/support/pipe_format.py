@@ -34,8 +34,8 @@ WITHOUT_HEADERS = "without headers"
 """The format of an item that has headers, if only its body is written."""
 
 OWN_ITEM = (
-    "comes from this queue or its dead letters, so --key-from could drop it as a duplicate of "
-    "itself (use `mpqueue dead retry` or `mpqueue import`)"
+    "comes from this queue, so --key-from could drop it as a duplicate of itself "
+    "(use `mpqueue import`)"
 )
 
 ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}

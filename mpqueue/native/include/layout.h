@@ -7,7 +7,7 @@
  *   control    Shared memory: struct mpq_control and its tables. Recovery can rebuild it.
  *   cursor     The durable record of acks: two slots of MPQ_CURSOR_SLOT_BYTES.
  *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
- *   keys       Deduplication keys of items below the window start. Only with key_window.
+ *   keys       Deduplication keys that are released or below the window start, if key_window.
  *   forward    The forwarder's state, which Python writes. Its layout is not defined here.
  *   corrupt/   Copies of corrupt data, kept for inspection.
  *   dead/      The dead-letter queue, which has this same layout.
@@ -145,6 +145,7 @@ _Static_assert(offsetof(struct mpq_frame, header_hash) == 32, "hashed bytes are 
  * (u64 ns each), followed by the two reasons in UTF-8, separated by a NUL byte. */
 #define MPQ_EXT_HISTORY 9u
 #define MPQ_EXT_ENQUEUED 10u /* time of a dead letter's original put, as a u64 in ns since 1970 */
+#define MPQ_EXT_IMPORT_KEY 11u /* the byte 1, if an import derived the key from the item ID */
 
 /* ---- segments -------------------------------------------------------------------------------- */
 
@@ -422,19 +423,20 @@ struct mpq_dedup_record {
     uint64_t check;
 };
 _Static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
+#define MPQ_DEDUP_SEQ_RELEASED (1ULL << 63) /* added to a record's seq if its key was released */
 
 /* A deduplication key in the control file. Keys are numbered from 1, in the order of their
  * items. */
 struct mpq_dedup_slot {
     _Atomic uint64_t hash[2];
     _Atomic uint64_t seq;
-    /* The position of the first frame of the put that added the key, or MPQ_DEDUP_DURABLE or
-     * MPQ_DEDUP_INVALID. */
+    /* The position of the first frame of the put that added the key, or a value below. */
     _Atomic uint64_t position;
     _Atomic uint64_t previous; /* number of the next older key in the same bucket, or 0 */
 };
 #define MPQ_DEDUP_DURABLE 0u /* the item is known to be published and durable */
 #define MPQ_DEDUP_INVALID UINT64_MAX /* the claim became a gap, so the key is ignored */
+#define MPQ_DEDUP_RELEASED (UINT64_MAX - 1) /* the item was dead-lettered, so the key is free */
 
 /* The header of the deduplication table, followed by the hash buckets and the slots. The table is
  * the last part of the control file, and exists only if key_window is set. */

@@ -325,6 +325,9 @@ MPQ_CHECKED mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_
                                             const struct mpq_item_in *items, uint32_t count,
                                             struct mpq_error *error);
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed);
+/* Returns whether the queue remembers a deduplication key, or false if the handle is unusable. This
+ * takes no lock, so a concurrent put can make the result out of date. */
+bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t length);
 /* Like mpq_put_batch, but skips items whose deduplication key is among the last key_window keys
  * that the queue accepted, or occurs earlier in the batch. Checking the keys and claiming the
  * frames is one atomic step. A duplicate gets the original item's seq. The result is MPQ_FLUSH if

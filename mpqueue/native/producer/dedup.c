@@ -18,7 +18,9 @@
  *     this, but a frame below the window start may have been reclaimed. The consumer therefore
  *     invalidates a gap's key before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
- *     frame is published last. */
+ *     frame is published last.
+ * I5. Dead-lettering an item releases its key. A lookup stops at a released key, which keeps its
+ *     place in the window. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>
@@ -235,6 +237,8 @@ static enum found look_up(struct mpq_queue *queue, const struct bounds *bounds,
         struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
         if (mpq_load(at->hash[0]) == key->hash[0] && mpq_load(at->hash[1]) == key->hash[1]) {
             *position = atomic_load(&at->position);
+            if (*position == MPQ_DEDUP_RELEASED)
+                break;
             key->seq = mpq_load(at->seq);
             const enum found found =
                 classify_match(queue, bounds, key->seq, *position, keyed->lost_generation);
@@ -290,6 +294,49 @@ mpq_status mpq_dedup_lookup(struct mpq_queue *queue, struct mpq_claim *claim)
         return MPQ_OK;
     select_new_items(keyed);
     return MPQ_AGAIN;
+}
+
+uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
+                        uint64_t depth, uint64_t *position)
+{
+    for (uint64_t number = atomic_load(bucket_of(queue, hash)); number != 0;) {
+        const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
+        /* SYNC slots: `count` is read after the slot, to detect that the slot was overwritten. */
+        *position = atomic_load(&at->position);
+        const bool matches = atomic_load(&at->hash[0]) == hash[0] &&
+                             atomic_load(&at->hash[1]) == hash[1] &&
+                             atomic_load(&at->seq) <= max_seq;
+        const uint64_t previous = atomic_load(&at->previous);
+        if (atomic_load(&queue->dedup->count) - number >= depth)
+            break;
+        if (matches && *position != MPQ_DEDUP_INVALID)
+            return number;
+        number = previous < number ? previous : 0;
+    }
+    return 0;
+}
+
+static mpq_status find_in_window(struct mpq_queue *queue, const uint64_t hash[2])
+{
+    uint64_t position;
+    MPQ_GUARD_OR_RETURN(guard, queue, NULL);
+    const uint64_t number =
+        mpq_dedup_find(queue, hash, UINT64_MAX, queue->initial_options.key_window, &position);
+    MPQ_GUARD_DISARM(&guard);
+    return number != 0 && position != MPQ_DEDUP_RELEASED ? MPQ_OK : MPQ_EMPTY;
+}
+
+bool mpq_dedup_contains(struct mpq_queue *queue, const uint8_t *key, size_t length)
+{
+    static const struct mpq_call nonblocking = {0, NULL, NULL};
+    struct mpq_error error;
+    uint64_t hash[2];
+    if (queue->initial_options.key_window == 0 || mpq_enter(queue, &nonblocking, &error) != MPQ_OK)
+        return false;
+    mpq_dedup_hash(queue, key, length, hash);
+    const mpq_status status = find_in_window(queue, hash);
+    mpq_exit(queue);
+    return status == MPQ_OK;
 }
 
 /* ---- storing keys */
@@ -373,7 +420,7 @@ void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq)
 {
     struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, first_key_from(queue, seq));
     uint64_t position = atomic_load(&at->position);
-    if (mpq_load(at->seq) == seq && position != MPQ_DEDUP_DURABLE)
+    if (mpq_load(at->seq) == seq && position != MPQ_DEDUP_DURABLE && position != MPQ_DEDUP_RELEASED)
         (void)atomic_compare_exchange_strong(&at->position, &position, MPQ_DEDUP_INVALID);
 }
 

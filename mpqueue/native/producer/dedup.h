@@ -28,6 +28,12 @@ void mpq_dedup_append(struct mpq_queue *queue, const uint64_t hash[2], uint64_t 
 mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed,
                           const struct mpq_call *call, struct mpq_error *error);
 
+/* Searches the newest `depth` keys, without a lock, for the newest one that has this hash and a seq
+ * of at most `max_seq`. Returns its number and sets *position, or returns 0. The key may have been
+ * released, but it is not invalid. */
+uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
+                        uint64_t depth, uint64_t *position);
+
 /* Invalidates the deduplication key, if any, of the failed put that left a gap at `seq`, so that
  * the key can be put again. Call this before resolving the gap. */
 void mpq_dedup_invalidate(struct mpq_queue *queue, uint64_t seq);

@@ -6,7 +6,9 @@
  * I2. Only the keys of items below the window start are written, and recovery ignores any others in
  *     the file. Otherwise a key could survive a power cut in which its item was lost.
  * I3. Each record has its own checksum. A corrupt record loses only its own key, so one
- *     duplicate of that item may be accepted. */
+ *     duplicate of that item may be accepted.
+ * I4. As an exception to I2, a released key is written at once, with MPQ_DEDUP_SEQ_RELEASED.
+ *     Recovery would otherwise restore the key from its item's frame. */
 #include "producer/dedup_file.h"
 
 #include <errno.h>
@@ -17,6 +19,7 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/meta.h"
+#include "shm/sigbus.h"
 #include "producer/dedup.h"
 
 uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
@@ -31,8 +34,17 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Builds the file record for key `number`. It is all zeros if the key is invalid or has expired. */
-static void build_record(struct mpq_queue *queue, uint64_t number, struct mpq_dedup_record *saved)
+/* Returns how many of the newest keys the file is updated for. This includes the most recently
+ * expired keys, which can return to the window if a power cut loses newer ones. */
+static uint64_t lookback_of(const struct mpq_queue *queue)
+{
+    return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
+}
+
+/* Builds the file record for key `number`. Unless the key was released, the record is all zeros if
+ * the key is invalid, has expired or is not below `saved_end`. */
+static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t saved_end,
+                         struct mpq_dedup_record *saved)
 {
     const struct mpq_dedup_slot *at = mpq_dedup_slot_at(queue, number);
     /* SYNC slots: pairs with mpq_dedup_append. `count` is read after these loads, so if the slot
@@ -42,7 +54,13 @@ static void build_record(struct mpq_queue *queue, uint64_t number, struct mpq_de
     saved->hash[1] = atomic_load_explicit(&at->hash[1], memory_order_acquire);
     saved->seq = atomic_load_explicit(&at->seq, memory_order_acquire);
     const uint64_t count = mpq_load(queue->dedup->count);
-    if (position == MPQ_DEDUP_INVALID || count - number >= queue->initial_options.key_window)
+    bool keep = position != MPQ_DEDUP_INVALID && number < saved_end &&
+                count - number < queue->initial_options.key_window;
+    if (position == MPQ_DEDUP_RELEASED) {
+        keep = count - number < lookback_of(queue);
+        saved->seq |= MPQ_DEDUP_SEQ_RELEASED;
+    }
+    if (!keep)
         memset(saved, 0, sizeof *saved);
     else
         saved->check =
@@ -51,7 +69,8 @@ static void build_record(struct mpq_queue *queue, uint64_t number, struct mpq_de
 }
 
 /* Writes the keys numbered [first, end), wrapping around at the end of the file. */
-static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t end)
+static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t end,
+                       uint64_t saved_end)
 {
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK];
@@ -59,7 +78,7 @@ static int write_slots(struct mpq_queue *queue, int fd, uint64_t first, uint64_t
         const uint64_t slot = first % slots;
         const uint64_t count = mpq_min64(mpq_min64(end - first, slots - slot), MPQ_DEDUP_CHUNK);
         for (uint64_t i = 0; i < count; i++)
-            build_record(queue, first + i, &chunk[i]);
+            build_record(queue, first + i, saved_end, &chunk[i]);
         if (mpq_io_write(queue->io, fd, chunk, count * sizeof *chunk, slot * sizeof *chunk) != 0)
             return -1;
         first += count;
@@ -89,9 +108,10 @@ static int poison_on_failure(struct mpq_queue *queue, int rc)
     return rc;
 }
 
-mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
-                                struct mpq_error *error)
+mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
+    const uint64_t count = atomic_load(&queue->dedup->count);
+    const uint64_t first = count - mpq_min64(count, lookback_of(queue)) + 1;
     mpq_io *io = queue->io;
     if (io->unlink(io, mpq_dir_fd(queue), "keys-new") != 0 && errno != ENOENT)
         return mpq_fail_errno(error, "%s: cannot remove the temporary file keys-new", queue->path);
@@ -105,7 +125,7 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
         status =
             mpq_fail_errno(error, "%s: cannot allocate the deduplication file `keys` (%llu bytes)",
                            queue->path, (unsigned long long)file_bytes(queue));
-    else if (write_slots(queue, fd, first, end) != 0 || io->sync(io, fd) != 0 ||
+    else if (write_slots(queue, fd, first, count + 1, end) != 0 || io->sync(io, fd) != 0 ||
              io->rename(io, mpq_dir_fd(queue), "keys-new", "keys") != 0)
         status =
             mpq_fail_errno(error, "%s: cannot write the deduplication file `keys`", queue->path);
@@ -115,16 +135,16 @@ mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_
     return status;
 }
 
-/* Writes every slot at offset `base` of `fd` and syncs the file. The keys numbered [1, end) fill
- * the slots with the same numbers, and the other slots become zeros. */
+/* Writes every slot at offset `base` of `fd` and syncs the file. The keys numbered [1, end) and
+ * the released keys fill the slots with the same numbers, and the other slots become zeros. */
 static int write_all_slots(struct mpq_queue *queue, int fd, uint64_t base, uint64_t end)
 {
     const uint64_t slots = MPQ_DEDUP_SLOTS(queue->initial_options.key_window);
     for (uint64_t slot = 0; slot < slots; slot += MPQ_DEDUP_CHUNK) {
         struct mpq_dedup_record chunk[MPQ_DEDUP_CHUNK] = {0};
         const uint64_t count = mpq_min64(slots - slot, MPQ_DEDUP_CHUNK), size = sizeof *chunk;
-        for (uint64_t i = slot == 0; i < count && slot + i < end; i++)
-            build_record(queue, slot + i, &chunk[i]);
+        for (uint64_t i = slot == 0; i < count && slot + i <= mpq_load(queue->dedup->count); i++)
+            build_record(queue, slot + i, end, &chunk[i]);
         if (mpq_io_write(queue->io, fd, chunk, count * size, base + slot * size) != 0)
             return -1;
     }
@@ -154,9 +174,56 @@ mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64
     return status;
 }
 
-mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
+/* Durably writes the keys numbered [first, end). Replaces the file if it is incomplete. */
+static mpq_status update_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
+                              uint64_t saved_end, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
+    const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
+    struct stat now;
+    mpq_status status = MPQ_OK;
+    if (fd < 0 && errno != ENOENT)
+        return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
+    if (fd < 0 || io->fstat(io, fd, &now) != 0 || (uint64_t)now.st_size != file_bytes(queue)) {
+        status = mpq_dedup_write_file(queue, saved_end, error);
+        if (status == MPQ_OK && poison_on_failure(queue, io->sync(io, mpq_dir_fd(queue))) != 0)
+            status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
+    } else if (write_slots(queue, fd, first, end, saved_end) != 0 ||
+               poison_on_failure(queue, io->datasync(io, fd)) != 0) {
+        status =
+            mpq_fail_errno(error, "%s: cannot write the deduplication file `keys`", queue->path);
+    }
+    if (fd >= 0)
+        io->close(io, fd);
+    return status;
+}
+
+static mpq_status release(struct mpq_queue *queue, const uint64_t hash[2], uint64_t seq,
+                          struct mpq_error *error)
+{
+    uint64_t position;
+    const uint64_t number = mpq_dedup_find(queue, hash, seq, lookback_of(queue), &position);
+    /* The compare-and-swap fails if a producer has reused the slot. A key that is already released
+     * is written again, because the earlier write may have failed. */
+    if (number == 0 || !atomic_compare_exchange_strong(&mpq_dedup_slot_at(queue, number)->position,
+                                                       &position, MPQ_DEDUP_RELEASED))
+        return MPQ_OK;
+    return update_file(queue, number, number + 1, mpq_load(queue->dedup->saved) + 1, error);
+}
+
+mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t length,
+                             uint64_t seq, struct mpq_error *error)
+{
+    uint64_t hash[2];
+    mpq_dedup_hash(queue, key, length, hash);
+    MPQ_GUARD_OR_RETURN(guard, queue, error);
+    const mpq_status status = release(queue, hash, seq, error);
+    MPQ_GUARD_DISARM(&guard);
+    return status;
+}
+
+mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
+{
     struct mpq_dedup_ring *keys = queue->dedup;
     if (keys == NULL)
         return MPQ_OK;
@@ -165,7 +232,7 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
     /* Some unsaved keys may already have expired, because key_window newer keys were added.
      * `lookback` exceeds key_window so that the most recently expired keys are included. They are
      * written as zeros, which erases the older records in their slots of the file. */
-    const uint64_t lookback = queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
+    const uint64_t lookback = lookback_of(queue);
     uint64_t count, first, end;
     do { /* Retry if producers may have overwritten slots during the search. */
         count = atomic_load(&keys->count);
@@ -174,23 +241,7 @@ mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error)
     } while (atomic_load(&keys->count) - count >= MPQ_BATCH_MAX / 2);
     if (end <= first)
         return MPQ_OK;
-    const int fd = io->open(io, mpq_dir_fd(queue), "keys", O_RDWR, 0);
-    struct stat now;
-    mpq_status status = MPQ_OK;
-    if (fd < 0 && errno != ENOENT)
-        return mpq_fail_errno(error, "%s: cannot open the deduplication file `keys`", queue->path);
-    if (fd < 0 || io->fstat(io, fd, &now) != 0 || (uint64_t)now.st_size != file_bytes(queue)) {
-        const uint64_t window = queue->initial_options.key_window;
-        status = mpq_dedup_write_file(queue, end > window ? end - window : 1, end, error);
-        if (status == MPQ_OK && poison_on_failure(queue, io->sync(io, mpq_dir_fd(queue))) != 0)
-            status = mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
-    } else if (write_slots(queue, fd, first, end) != 0 ||
-               poison_on_failure(queue, io->datasync(io, fd)) != 0) {
-        status =
-            mpq_fail_errno(error, "%s: cannot write the deduplication file `keys`", queue->path);
-    }
-    if (fd >= 0)
-        io->close(io, fd);
+    const mpq_status status = update_file(queue, first, end, end, error);
     if (status == MPQ_OK)
         mpq_store(keys->saved, end - 1);
     return status;

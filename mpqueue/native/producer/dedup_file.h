@@ -11,6 +11,11 @@
  * caller is the consumer or has exclusive access to the queue. */
 mpq_status mpq_dedup_save(struct mpq_queue *queue, struct mpq_error *error);
 
+/* Durably releases the deduplication key of the item at `seq`, so that the key can be put again.
+ * The caller is the consumer, and must not run mpq_dedup_save() concurrently. */
+mpq_status mpq_dedup_release(struct mpq_queue *queue, const uint8_t *key, size_t length,
+                             uint64_t seq, struct mpq_error *error);
+
 uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
                                    const struct mpq_dedup_record *saved, uint64_t slot);
 
@@ -18,10 +23,9 @@ uint64_t mpq_dedup_record_checksum(const struct mpq_queue *queue,
  * whose item has seq >= window_start. If there is none, returns the number after the newest key. */
 uint64_t mpq_dedup_end_below(const struct mpq_queue *queue, uint64_t first, uint64_t window_start);
 
-/* Atomically replaces the file with the keys numbered [first, end). The caller syncs the
- * directory. */
-mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t first, uint64_t end,
-                                struct mpq_error *error);
+/* Atomically replaces the file with the keys numbered below `end` and all released keys. The caller
+ * syncs the directory. */
+mpq_status mpq_dedup_write_file(struct mpq_queue *queue, uint64_t end, struct mpq_error *error);
 
 /* Returns false if the file is missing or has the wrong size. mpq_dedup_save() replaces such a
  * file. */
@@ -32,7 +36,7 @@ bool mpq_dedup_file_is_complete(struct mpq_queue *queue);
  * because the control file's deduplication table is larger than the `keys` file. */
 #define MPQ_DEDUP_SAFETY_COPY MPQ_CONTROL_MEMBERS
 
-/* Replaces the contents of the file with the keys numbered [1, end), without allocating disk space.
+/* Like mpq_dedup_write_file, for a table that was just rebuilt, but allocates no disk space.
  * The keys are first made durable in the safety copy in `copy_fd` (see MPQ_DEDUP_SAFETY_COPY),
  * because a crash during the overwrite can lose some of the keys in the file. */
 mpq_status mpq_dedup_overwrite_file(struct mpq_queue *queue, int copy_fd, uint64_t end,

@@ -470,7 +470,7 @@ static PyObject *item_get_key(PyObject *object, void *Py_UNUSED(closure))
      * stored under a different key. */
     if (result == stored && (!self->settled || self->acked)) {
         Py_DECREF(result);
-        result = retry_key_remember(self->role->state, stored, mpq_path(self->role->handle->queue));
+        result = retry_key_remember(self, stored);
     }
     Py_DECREF(stored);
     return result;

@@ -484,8 +484,7 @@ PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch, ui
 /* ---- put_dedup.c */
 
 /* Appends a deduplication key to *ext, which is NULL or was allocated with PyMem_Malloc. */
-int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
-                     uint16_t *ext_length);
+int dedup_key_append(struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length);
 /* Publishes one item with a deduplication key, without flushing. If the item is a duplicate,
  * publishes nothing, sets *duplicate, and sets *seq to the seq of the original. Blocks only if
  * `may_wait`. */
@@ -503,10 +502,10 @@ PyObject *batch_put_dedup(struct queue_object *self, struct put_batch *batch, Py
 /* Returns the bytes object that Item.key should return, and remembers it so that retry_key_refuse()
  * can recognize it in this thread. If an equal key is already remembered for the same queue, the
  * result is that object. Otherwise it is a new copy of `key`. */
-PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path);
+PyObject *retry_key_remember(const struct item_object *item, PyObject *key);
 /* These functions raise ValueError and return -1 if the put retries an item but would be discarded
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
-int retry_key_refuse(struct state *state, PyObject *key, const char *path);
+int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored);
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put);
 /* Records the caller as the owner of an item that has an extension. Never raises. */
 void retry_owner_record(struct item_object *item, bool entering);
@@ -539,7 +538,8 @@ int delay_append(uint64_t delay_ns, uint8_t **ext, struct mpq_item_in *in);
 
 /* Appends an imported item's (origin, enqueued_at, not_before, attempts, history) to *ext. The
  * values are in their stored form, with b"" or 0 if unknown. Call this after all other appends. */
-int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_in *in);
+int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
+                             struct mpq_item_in *in);
 
 /* ---- headers.c */
 

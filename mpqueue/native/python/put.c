@@ -242,8 +242,9 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     struct queue_object *self = (struct queue_object *)object;
     PyObject *body, *headers, *wait, *key = Py_None, *delay_arg = Py_None, *metadata = Py_None;
     PyObject *result = NULL;
-    if (!PyArg_ParseTuple(args, "OOO|OOO:_claim", &body, &headers, &wait, &key, &delay_arg,
-                          &metadata))
+    int import_key = 0;
+    if (!PyArg_ParseTuple(args, "OOO|OOOp:_claim", &body, &headers, &wait, &key, &delay_arg,
+                          &metadata, &import_key))
         return NULL;
     struct mpq_item_in in;
     Py_buffer view;
@@ -257,7 +258,7 @@ PyObject *queue_claim(PyObject *object, PyObject *args)
     if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
         (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
         delay_append(delay, &ext, &in) == 0 &&
-        (metadata == Py_None || imported_metadata_append(metadata, &ext, &in) == 0) &&
+        (metadata == Py_None || imported_metadata_append(metadata, import_key, &ext, &in) == 0) &&
         handle_if_open(self)) {
         in.ext = ext;
         mpq_status status = MPQ_AGAIN;

@@ -33,18 +33,22 @@ static int key_bytes(PyObject *key, const char **bytes, size_t *length)
 
 /* Validates a deduplication key and returns the bytes to store, which are encrypted if the handle
  * has a cipher. Returns NULL with an exception set on failure. */
-static PyObject *key_stored(const struct handle *handle, PyObject *key)
+static PyObject *key_stored(struct handle *handle, PyObject *key)
 {
     const char *bytes;
     size_t length;
     if (key_bytes(key, &bytes, &length) < 0)
         return NULL;
-    if (handle && retry_key_refuse(handle->state, key, mpq_path(handle->queue)) < 0)
-        return NULL;
+    PyObject *stored;
     if (handle && handle->cipher)
-        return PyObject_CallMethod(handle->cipher, "encrypt_key", "y#", bytes, (Py_ssize_t)length);
-    return PyBytes_Check(key) ? Py_NewRef(key)
-                              : PyBytes_FromStringAndSize(bytes, (Py_ssize_t)length);
+        stored =
+            PyObject_CallMethod(handle->cipher, "encrypt_key", "y#", bytes, (Py_ssize_t)length);
+    else
+        stored = PyBytes_Check(key) ? Py_NewRef(key)
+                                    : PyBytes_FromStringAndSize(bytes, (Py_ssize_t)length);
+    if (stored && handle && retry_key_refuse(handle, key, stored) < 0)
+        Py_CLEAR(stored);
+    return stored;
 }
 
 static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
@@ -66,8 +70,7 @@ static int stored_append(PyObject *stored, uint8_t **ext, uint16_t *ext_length)
     return 0;
 }
 
-int dedup_key_append(const struct handle *handle, PyObject *key, uint8_t **ext,
-                     uint16_t *ext_length)
+int dedup_key_append(struct handle *handle, PyObject *key, uint8_t **ext, uint16_t *ext_length)
 {
     PyObject *stored = key_stored(handle, key);
     const int result = stored ? stored_append(stored, ext, ext_length) : -1;
@@ -117,7 +120,7 @@ PyObject *queue_check_key(PyObject *object, PyObject *key)
 
 /* Applies key_stored() to each deduplication key other than None and returns the results as a
  * tuple. Returns NULL with an exception set on failure. */
-static PyObject *keys_stored(const struct handle *handle, PyObject *key_list)
+static PyObject *keys_stored(struct handle *handle, PyObject *key_list)
 {
     PyObject *keys = PySequence_Tuple(key_list);
     PyObject *result = keys ? PyTuple_New(PyTuple_Size(keys)) : NULL;

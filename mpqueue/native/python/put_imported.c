@@ -9,7 +9,8 @@
 
 #define HISTORY_MAX 2017 /* two timestamps, two texts of 1,000 bytes and a NUL separator */
 
-int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_in *in)
+int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
+                             struct mpq_item_in *in)
 {
     const char *origin, *history;
     Py_ssize_t origin_length, history_length;
@@ -25,7 +26,7 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
         return FAIL(PyExc_ValueError,
                     "the imported item has an invalid origin, failure history or due time");
     const size_t max_bytes = in->ext_length + ENTRY_BYTES(32) + ENTRY_BYTES(8) + ENTRY_BYTES(4) +
-                             ENTRY_BYTES(history_length);
+                             ENTRY_BYTES(history_length) + ENTRY_BYTES(1);
     /* No size check is needed, because EXTENSION_MAX leaves room for these entries. */
     uint8_t *grown = PyMem_Realloc(*ext, max_bytes);
     if (!grown)
@@ -35,6 +36,7 @@ int imported_metadata_append(PyObject *metadata, uint8_t **ext, struct mpq_item_
     at = entry_write(at, MPQ_EXT_NOT_BEFORE, &not_before, not_before != 0 ? 8 : 0);
     at = entry_write(at, MPQ_EXT_ATTEMPTS, &attempts, attempts != 0 ? 4 : 0);
     at = entry_write(at, MPQ_EXT_HISTORY, history, (size_t)history_length);
+    at = entry_write(at, MPQ_EXT_IMPORT_KEY, "\1", import_key ? 1 : 0);
     *ext = grown;
     in->ext_length = (uint16_t)(at - grown);
     in->delayed = not_before != 0;

@@ -5,14 +5,17 @@
  * be lost. An ordinary duplicate put must still succeed, so a put is treated as a retry only in
  * these cases:
  *
- * - Its key is the very object that `Item.key` last returned in this thread, for the same queue.
+ * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
+ * and the queue still remembers that key.
  * - It has a delay, and it duplicates the item of the job that this process runs, or an item in
  *   flight that the calling thread or asyncio task owns. The owner is the thread or task that
  *   entered the item's `with` block or, until then, the last one that read the item.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
  * Without a delay, the second case only logs a warning. That put may be a retry, but a crawler
- * makes the same call for a page that links to itself.
+ * makes the same call for a page that links to itself. The first case also logs a warning if the
+ * key comes from the first delivery of an item in another queue. That item may be returning from a
+ * retry queue, or it may be a real duplicate that arrived by a second route.
  *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
  *     refused, the other items of the batch are put. The error message says whether that
@@ -30,37 +33,70 @@ static int refuse(const char *path, bool others_put)
                 path, others_put ? "only the other items were put" : "nothing was put");
 }
 
-/* Returns the key that Item.key last returned in this thread, if it was for the queue at `path`. */
-static PyObject *last_key(struct state *state, const char *path)
+static int warn(PyObject *retries, const char *path)
 {
-    PyObject *thread = PyThreadState_GetDict();
-    PyObject *last = thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : NULL;
-    const bool found = last && strcmp(PyBytes_AsString(PyTuple_GetItem(last, 1)), path) == 0;
-    return found ? PyTuple_GetItem(last, 0) : NULL;
+    PyObject *result =
+        PyObject_CallMethod(retries, "warn_same_key", "N", PyUnicode_DecodeFSDefault(path));
+    Py_XDECREF(result);
+    return result ? 0 : -1;
 }
 
-PyObject *retry_key_remember(struct state *state, PyObject *key, const char *path)
+/* Returns the tuple (key, queue path, attempts) for the last use of Item.key in this thread. */
+static PyObject *last_read(struct state *state)
 {
-    PyObject *previous = last_key(state, path);
+    PyObject *thread = PyThreadState_GetDict();
+    return thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : NULL;
+}
+
+static bool is_from(PyObject *last, const char *path)
+{
+    return strcmp(PyBytes_AsString(PyTuple_GetItem(last, 1)), path) == 0;
+}
+
+static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
+{
+    PyObject *previous = last && is_from(last, path) ? PyTuple_GetItem(last, 0) : NULL;
     if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
         return Py_NewRef(previous);
     /* A retry is recognized by the identity of its key, so return a new object. Python would
      * otherwise use one shared object for all equal one-byte keys. */
     const Py_ssize_t size = PyBytes_Size(key);
     PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
-    if (!copy)
-        return NULL;
-    memcpy(PyBytes_AsString(copy), PyBytes_AsString(key), (size_t)size);
-    PyObject *thread = PyThreadState_GetDict(), *last = Py_BuildValue("(Oy)", copy, path);
+    if (copy)
+        memcpy(PyBytes_AsString(copy), PyBytes_AsString(key), (size_t)size);
+    return copy;
+}
+
+PyObject *retry_key_remember(const struct item_object *item, PyObject *key)
+{
+    struct state *state = item->role->state;
+    const char *path = mpq_path(item->role->handle->queue);
+    PyObject *copy = key_object(last_read(state), key, path), *thread = PyThreadState_GetDict();
+    PyObject *last = copy ? Py_BuildValue("(OyI)", copy, path, (unsigned)item->attempts) : NULL;
     if (!last || (thread && PyDict_SetItem(thread, (PyObject *)state->item_type, last) < 0))
         Py_CLEAR(copy);
     Py_XDECREF(last);
     return copy;
 }
 
-int retry_key_refuse(struct state *state, PyObject *key, const char *path)
+int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored)
 {
-    return last_key(state, path) == key ? refuse(path, false) : 0;
+    PyObject *last = last_read(handle->state);
+    if (!last || PyTuple_GetItem(last, 0) != key)
+        return 0;
+    const char *path = mpq_path(handle->queue), *bytes = PyBytes_AsString(stored);
+    const bool own = is_from(last, path), repeated = PyLong_AsLong(PyTuple_GetItem(last, 2)) > 1;
+    if (!bytes || handle_join(handle) < 0)
+        return -1;
+    if ((repeated && !own) ||
+        !mpq_dedup_contains(handle->queue, (const uint8_t *)bytes, (size_t)PyBytes_Size(stored)))
+        return 0;
+    if (own)
+        return refuse(path, false);
+    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    const int result = module ? warn(module, path) : -1;
+    Py_XDECREF(module);
+    return result;
 }
 
 void retry_owner_record(struct item_object *item, bool entering)
@@ -137,12 +173,8 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
         PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
                             (Py_ssize_t)16, (unsigned long long)seq);
     int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
-    if (owns > 0 && !delayed) {
-        PyObject *result = PyObject_CallMethod(module, "warn_same_key", "N",
-                                               PyUnicode_DecodeFSDefault(mpq_path(handle->queue)));
-        owns = result ? 0 : -1;
-        Py_XDECREF(result);
-    }
+    if (owns > 0 && !delayed)
+        owns = warn(module, mpq_path(handle->queue));
     Py_XDECREF(is_job);
     Py_XDECREF(module);
     return owns > 0 ? refuse(mpq_path(handle->queue), others_put) : owns;

@@ -60,7 +60,7 @@ struct mpq_rebuild_state {
 
 /* Rebuilds the deduplication table from the `keys` file and the frames, then rewrites the file. */
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                             struct mpq_error *error);
+                             uint64_t next_seq, struct mpq_error *error);
 
 mpq_status mpq_rebuild(struct mpq_queue *queue, struct mpq_meta_slot *meta, const char *boot_id,
                        const struct mpq_rebuild_options *options, struct mpq_repair_report *report,

@@ -380,7 +380,7 @@ mpq_status mpq_rebuild_commit(struct mpq_rebuild_state *r, struct mpq_meta_slot 
         status = write_cursor(r, &tail, meta->epoch, error);
     /* Collect the deduplication keys before removing the segments that contain them. */
     if (status == MPQ_OK && queue->dedup != NULL)
-        status = mpq_rebuild_dedup(r, found, error);
+        status = mpq_rebuild_dedup(r, found, tail.next_seq, error);
     if (status != MPQ_OK)
         return status;
     uint64_t oldest = r->last == 0 ? tail_generation + 1 : tail_generation;

@@ -1,7 +1,8 @@
 /* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
  * producer/dedup_file.c describes how that file is written.
  *
- * I1. A key from the file is used only if its item is below the window start.
+ * I1. A key from the file is used only if its item is below the window start. A record of a
+ *     released key is used for any item, and takes precedence over the item's frames.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order.
  * I4. While `keys` is overwritten in place, its new contents are durable in a safety copy (see
@@ -23,12 +24,17 @@
 
 struct key_entry {
     uint64_t hash[2], seq;
+    bool released;
+    /* The key was found only in the frame of an imported item. The ID of such an item does not show
+     * whether the frame is a copy, so the key may have been put with an earlier seq. */
+    bool imported;
 };
 
 struct key_list {
     struct key_entry *list;
     uint64_t count, capacity;
     uint64_t corrupt;
+    uint64_t next_seq; /* the seq of the next put, which must be above that of every key */
 };
 
 static int by_seq(const void *left, const void *right)
@@ -45,9 +51,12 @@ static void trim(struct key_list *key_list, uint64_t window)
     if (key_list->count == 0)
         return;
     qsort(key_list->list, key_list->count, sizeof *key_list->list, by_seq);
-    for (uint64_t i = 1; i < key_list->count; i++)
+    for (uint64_t i = 1; i < key_list->count; i++) {
         if (key_list->list[i].seq != key_list->list[kept].seq)
             key_list->list[++kept] = key_list->list[i];
+        key_list->list[kept].released |= key_list->list[i].released;
+        key_list->list[kept].imported &= key_list->list[i].imported;
+    }
     key_list->count = kept + 1;
     if (key_list->count > window) {
         memmove(key_list->list, key_list->list + (key_list->count - window),
@@ -64,7 +73,7 @@ static void add_key(struct mpq_rebuild_state *r, struct key_list *key_list,
     key_list->list[key_list->count++] = *key_entry;
 }
 
-/* Reads the key records at offset `base` of `fd`, and adds those of items below the window start to
+/* Reads the key records at offset `base` of `fd`, and adds those that I1 allows to
  * `key_list`. Increments *corrupt for each invalid record, and once if the file is too short.
  * Returns 0, or -1 if the file cannot be read. */
 static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, int fd,
@@ -88,11 +97,13 @@ static int read_records(struct mpq_rebuild_state *r, struct key_list *key_list, 
             static const struct mpq_dedup_record none;
             if (memcmp(&chunk[i], &none, sizeof none) == 0)
                 continue;
+            const struct key_entry entry = {.hash = {chunk[i].hash[0], chunk[i].hash[1]},
+                                            .seq = chunk[i].seq & ~MPQ_DEDUP_SEQ_RELEASED,
+                                            .released = chunk[i].seq >= MPQ_DEDUP_SEQ_RELEASED};
             if (chunk[i].check != mpq_dedup_record_checksum(queue, &chunk[i], slot + i))
                 ++*corrupt;
-            else if (chunk[i].seq < r->window_start)
-                add_key(r, key_list,
-                        &(struct key_entry){{chunk[i].hash[0], chunk[i].hash[1]}, chunk[i].seq});
+            else if (entry.seq < (entry.released ? key_list->next_seq : r->window_start))
+                add_key(r, key_list, &entry);
         }
     }
     return 0;
@@ -164,6 +175,9 @@ static void read_frames(struct mpq_rebuild_state *r, struct mpq_segment *segment
             struct key_entry key_entry = {
                 .seq = mpq_original_seq(queue, ext, ext_length, info.header.seq)};
             mpq_dedup_hash(queue, key, length, key_entry.hash);
+            key_entry.imported =
+                key_entry.seq == info.header.seq &&
+                mpq_extension_find(ext, ext_length, MPQ_EXT_ORIGIN, &length) != NULL;
             add_key(r, key_list, &key_entry);
         }
         min_seq = info.header.seq + (info.code != MPQ_PAD);
@@ -195,7 +209,7 @@ static mpq_status gather(struct mpq_rebuild_state *r, struct key_list *key_list,
 static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_error *error)
 {
     mpq_io *io = queue->io;
-    mpq_status status = mpq_dedup_write_file(queue, 1, end, error);
+    mpq_status status = mpq_dedup_write_file(queue, end, error);
     if (status == MPQ_OK && io->sync(io, mpq_dir_fd(queue)) != 0)
         return mpq_fail_errno(error, "%s: cannot sync the directory", queue->path);
     if (status != MPQ_NO_SPACE || queue->control_buffer == NULL ||
@@ -210,17 +224,27 @@ static mpq_status save_keys(struct mpq_queue *queue, uint64_t end, struct mpq_er
     return status;
 }
 
+static void restore_key(struct mpq_queue *queue, const struct key_entry *key)
+{
+    uint64_t position;
+    if (key->released || !key->imported ||
+        mpq_dedup_find(queue, key->hash, key->seq, UINT64_MAX, &position) == 0)
+        position = key->released ? MPQ_DEDUP_RELEASED : MPQ_DEDUP_DURABLE;
+    mpq_dedup_append(queue, key->hash, key->seq, position);
+}
+
 mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_generations *found,
-                             struct mpq_error *error)
+                             uint64_t next_seq, struct mpq_error *error)
 {
     struct mpq_queue *queue = r->queue;
-    struct key_list key_list = {.capacity = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
+    struct key_list key_list = {.next_seq = next_seq,
+                                .capacity = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
     key_list.list = queue->io->alloc(queue->io, key_list.capacity * sizeof *key_list.list);
     if (key_list.list == NULL)
         return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
     mpq_status status = gather(r, &key_list, found, error);
     for (uint64_t i = 0; i < key_list.count && status == MPQ_OK; i++)
-        mpq_dedup_append(queue, key_list.list[i].hash, key_list.list[i].seq, MPQ_DEDUP_DURABLE);
+        restore_key(queue, &key_list.list[i]);
     queue->io->free(queue->io, key_list.list);
     if (status != MPQ_OK)
         return status;

@@ -8,7 +8,10 @@
  *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
  *     mpq_keep_order() receives the item again instead.
  * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint() and
- *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock. */
+ *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock.
+ * I5. The item's deduplication key is durably released before the dead letter exists, so whoever
+ *     reads the dead letter can put it again. If the move then fails, the key stays released, which
+ *     can cause a duplicate but not a loss. */
 #include "retry/dead_letter.h"
 
 #include <errno.h>
@@ -20,7 +23,9 @@
 #include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
+#include "log/frame.h"
 #include "log/segment_delete.h"
+#include "producer/dedup_file.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
 #include "ack/failure_history.h"
@@ -214,12 +219,30 @@ static mpq_status resolve_moved(struct mpq_consumer *consumer, uint64_t seq,
     return status;
 }
 
-static mpq_status store(struct mpq_consumer *consumer, const struct mpq_item_copy *copy,
-                        struct mpq_error *error)
+static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
+                              const struct mpq_item_in *item, struct mpq_error *error)
+{
+    size_t length;
+    /* Only a repeat of the same import uses such a key, and it must not add the item again. */
+    if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != NULL)
+        return MPQ_OK;
+    const uint8_t *key = mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_KEY, &length);
+    if (key == NULL || consumer->queue->dedup == NULL)
+        return MPQ_OK;
+    pthread_mutex_lock(&consumer->cursor_mutex); /* Reclamation also writes the `keys` file. */
+    const mpq_status status = mpq_dedup_release(consumer->queue, key, length, seq, error);
+    pthread_mutex_unlock(&consumer->cursor_mutex);
+    return status;
+}
+
+static mpq_status store(struct mpq_consumer *consumer, uint64_t original,
+                        const struct mpq_item_copy *copy, struct mpq_error *error)
 {
     static const struct mpq_call nonblocking = {0, NULL, NULL};
     uint64_t seq;
-    const mpq_status status = open_dead(consumer, error);
+    mpq_status status = open_dead(consumer, error);
+    if (status == MPQ_OK)
+        status = release_key(consumer, original, &copy->in, error);
     return status != MPQ_OK
                ? status
                : mpq_item_copy_put(consumer->dead_letters->queue, copy, &nonblocking, &seq, error);
@@ -244,9 +267,9 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
     mpq_segment_release(item.segment);
     if (status != MPQ_OK)
         return status;
-    status = store(consumer, copy, error);
+    status = store(consumer, seq, copy, error);
     if (status == MPQ_NO_SPACE && mpq_segments_delete_kept(consumer->queue))
-        status = store(consumer, copy, error);
+        status = store(consumer, seq, copy, error);
     io->free(io, copy);
     if (status == MPQ_OK)
         return resolve_moved(consumer, seq, error);

@@ -78,7 +78,8 @@ void build_store(struct store *store);
 
 /* bitrot_dedup.c: Repeats every key. Only keys lost to the corruption may be accepted, once each.
  */
-void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer);
+void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer,
+                       const bool *delivered);
 
 /* bitrot_check.c: Opens the corrupt store and checks it against `now`. */
 void check_store(struct store *store);

@@ -229,7 +229,7 @@ static void exercise_queue(struct store *store, enum side side, struct seen *see
     if ((mpq_events_take(queue, &info) & MPQ_EVENT_LOSS) != 0)
         seen->reported += info.lost_items;
     if (side == QUEUE && store->keyed)
-        repeat_keyed_puts(store, queue, consumer);
+        repeat_keyed_puts(store, queue, consumer, seen->item);
     one_more(store, side, queue, consumer);
     leave(store, queue, consumer);
     check_reopen(store, side, &seen->stats);

@@ -38,11 +38,12 @@ static void take(struct mpq_queue *queue, struct mpq_consumer *consumer, uint64_
 
 /* The deduplication table in the control file has no checksums and is rebuilt after a reboot.
  * Corruption there may lose keys or change a sequence number, but must never reject a new key. */
-void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer)
+void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_consumer *consumer,
+                       const bool *delivered)
 {
     const struct contents *contents = &store->sides[QUEUE];
     struct mpq_stats stats;
-    uint64_t forgotten = 0;
+    uint64_t forgotten = 0, released = 0;
     const uint64_t before = mpq_tail_read(queue->control).next_seq;
     mpq_stats_get(queue, &stats);
     for (uint32_t id = 0; id < store->count; id++) {
@@ -52,7 +53,11 @@ void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_
             failed("a duplicate put did not return the original sequence number", id, seq);
         if (duplicate)
             continue;
-        forgotten++;
+        const bool moved = (now.how & MOVES) != 0 && !contents->items[id].acked && !delivered[id];
+        if (moved || store->sides[DEAD_LETTERS].items[id].seq != 0)
+            released++;
+        else
+            forgotten++;
         if (put_key(queue, id) != seq && !now.redelivers[QUEUE])
             failed("a key is accepted twice", id, seq);
     }
@@ -63,8 +68,8 @@ void repeat_keyed_puts(struct store *store, struct mpq_queue *queue, struct mpq_
     if (put_key(queue, ITEMS) <= contents->last_seq)
         failed("a new key was treated as a duplicate", 0, 0);
     const uint64_t accepted = mpq_tail_read(queue->control).next_seq - before;
-    if (accepted != forgotten + 1 && !now.redelivers[QUEUE])
+    if (accepted != forgotten + released + 1 && !now.redelivers[QUEUE])
         failed("the number of new sequence numbers differs from the number of items added",
-               accepted, forgotten + 1);
+               accepted, forgotten + released + 1);
     take(queue, consumer, accepted);
 }

@@ -208,7 +208,7 @@ static uint64_t repeat_put(const struct run *run, int state, struct mpq_queue *q
 static void retry(struct run *run, struct mpq_queue *queue, uint32_t id)
 {
     struct oracle *oracle = &run->oracle;
-    if (oracle->items - id > run->options.key_window)
+    if (oracle->items - id > run->options.key_window || may_be_released(run, id))
         return;
     const uint64_t seq = repeat_put(run, -1, queue, id);
     if (seq != oracle->seq[id])
@@ -387,6 +387,10 @@ static uint64_t retry_all(const struct run *run, int state, struct mpq_queue *qu
         if (gone && !accepted && !copied)
             fail(run, state, "the key of an item that did not survive was treated as a duplicate",
                  id, seq);
+        if (!accepted && (dead_letters[id] != 0 || oracle->dropped[id]))
+            fail(run, state, "the key of a dead letter was not released", id, seq);
+        if (accepted && may_be_released(run, id))
+            continue;
         if (seen[id] && accepted)
             fail(run, state, "the key of a surviving item was accepted again", id, seq);
         /* Under `none` and `interval`, an item that was already consumed may not have been

@@ -121,6 +121,8 @@ void consumer_interrupted(struct run *run);
 void dead_letters_begin(struct run *run);
 /* Randomly dead-letters an in-flight item. Returns whether it did. */
 bool dead_letters_move(struct run *run, const struct delivery *item);
+/* Returns whether dead-lettering may have released the key of an item. */
+bool may_be_released(const struct run *run, uint32_t id);
 /* May drop or redrive a dead letter. */
 void dead_letters_drop(struct run *run);
 /* After a crash, dead-letters one more item, then drains and reopens the dead-letter queue. */

@@ -30,6 +30,14 @@ void dead_letters_begin(struct run *run)
         run->options.max_attempts = ATTEMPTS;
 }
 
+/* A crash can come after the release of a key and before the oracle counts the last delivery. */
+bool may_be_released(const struct run *run, uint32_t id)
+{
+    const uint32_t limit = run->options.max_attempts;
+    return run->oracle.dead[id] != NOTHING ||
+           (limit != 0 && run->oracle.deliveries[id] + 1 >= limit);
+}
+
 bool dead_letters_move(struct run *run, const struct delivery *item)
 {
     struct oracle *oracle = &run->oracle;

@@ -361,6 +361,13 @@ BUGS = (
         copies("key"),
     ),
     Bug(
+        "recovery restores the released key of a dead letter",
+        "recovery/rebuild_dedup.c",
+        "entry.released ? key_list->next_seq : r->window_start",
+        "r->window_start",
+        power_from(39),
+    ),
+    Bug(
         "segments are freed before their keys are saved",
         "ack/reclaim.c",
         "oldest == first && mpq_dedup_save(queue, &error) != MPQ_OK",

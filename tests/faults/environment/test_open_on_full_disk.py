@@ -128,7 +128,7 @@ def test_a_queue_and_its_dead_letters_are_rebuilt_in_place(
             with mpqueue.Queue(path) as queue:
                 assert [letter.body for letter in queue.dead] == [b"0" * 5000]
                 if key_window:
-                    known = range(15 if case == "lost keys" else 0, 20)
+                    known = range(15 if case == "lost keys" else 1, 20)  # Key 0 was released.
                     assert [queue.put(b"", key=str(n)) for n in known] == [n + 1 for n in known]
                 assert len(queue) == 5
             fill(path)

@@ -255,6 +255,8 @@ static void repeat_keys(struct check *check, struct mpq_queue *queue, const uint
         uint64_t ticket;
         if ((seen[id] & ORIGINAL) == 0 || check->ledger->items[id].count == 0)
             continue;
+        if (check->ledger->items[id].dead_lettered || (check->ledger->features & MAX_ATTEMPTS) != 0)
+            continue; /* The key may have been released. */
         payload_extend(&in, ext, MPQ_EXT_KEY, &id, sizeof id);
         mpq_status status = mpq_dedup_batch_init(queue, &keyed, &in, 1, &error);
         if (status == MPQ_OK)

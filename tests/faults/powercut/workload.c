@@ -210,7 +210,9 @@ static uint32_t put(struct worker *worker, uint32_t first, uint32_t count)
         if (worker->ledger->durability >= MPQ_DURABILITY_GROUP)
             lower(&items[i].durable, after);
     }
+    /* The consumer could release a key by dead-lettering its item between the two puts. */
     if (uses(worker, DEDUPLICATION) && below(worker, 4) == 0 &&
+        !uses(worker, DEAD_LETTERS | MAX_ATTEMPTS) &&
         succeeded(worker, send(worker, in, count, &repeated, &error), &error) && repeated != seq)
         fail(worker, "a key was accepted twice", MPQ_OK);
     return count;
@@ -281,6 +283,7 @@ static void reject(struct worker *worker, const struct mpq_item *item, uint32_t 
     struct mpq_error error;
     mpq_status status;
     if (uses(worker, DEAD_LETTERS) && below(worker, 3) == 0) {
+        atomic_store(&worker->ledger->items[id].dead_lettered, true);
         status = mpq_dead_letter(worker->consumer, item->seq, item->token, "test", 4, &error);
         if (status == MPQ_OK) /* A dead letter is durable under every policy. */
             lower(&worker->ledger->items[id].durable, position(worker));

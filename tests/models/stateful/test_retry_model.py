@@ -52,6 +52,7 @@ class ExpectedItem:
     body: bytes
     seq: int
     state: str = READY
+    released: bool = False  # The item has been a dead letter, which released its key.
     attempts: int | None = 0  # None if unknown after a reboot
     may_reappear: bool = (
         False  # A crash may have undone the item's ack, or left both the item and its copy.
@@ -203,8 +204,10 @@ class RetryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.items)
     @rule(data=st.data())
     def put_duplicate(self, data: st.DataObject) -> None:
-        """A put with a known key is deduplicated, regardless of the original item's state."""
+        """A put with a known key is deduplicated, unless the original was dead-lettered."""
         known = self.items[data.draw(st.sampled_from(sorted(self.items)))]
+        if known.released:
+            return
         depth = len(self.q)
         assert self.q.put(b"again", False, key=known.body) == known.seq
         assert len(self.q) == depth
@@ -256,6 +259,7 @@ class RetryMachine(RuleBasedStateMachine):
         if how == "soon":
             self.all_due_at = time.time() + MARK_TICK
         after = {"ack": DONE, "hours": DELAYED, "park": PARKED, "dead": DEAD}.get(how, READY)
+        self.items[name].released |= after in (PARKED, DEAD)
         self.settle(name, after)
         if how == "expire":  # Lease deadlines are rounded up, so the lease may still be valid.
             with contextlib.suppress(mpqueue.StaleItem):

@@ -184,15 +184,10 @@ def test_a_delayed_retry_raises_only_in_the_task_that_has_the_item(q: Any, how: 
     asyncio.run(process())
 
 
-@pytest.mark.parametrize("move", ["requeue", "redrive"])
-def test_a_delayed_retry_of_a_moved_item_raises(q: Any, move: str) -> None:
+def test_a_delayed_retry_of_a_requeued_item_raises(q: Any) -> None:
     q.put(b"job", key="job")
     with q.consumer() as consumer:
-        if move == "requeue":
-            consumer.requeue(consumer.reserve())
-        else:
-            consumer.reserve().dead_letter("failed")
-            q.dead.redrive()
+        consumer.requeue(consumer.reserve())
         with pytest.raises(ValueError, match="nack"), consumer.reserve():
             q.put(b"job", key="job", delay=60)
     assert len(q) == 1

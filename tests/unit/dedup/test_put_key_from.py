@@ -112,36 +112,39 @@ def test_invalid_key_options_are_rejected(keyed: Path, tmp_path: Path) -> None:
     semaphore.unlink(semaphore_name)
 
 
-@pytest.mark.parametrize(
-    ("source", "options"),
-    [
-        ("dead", "--jsonl --key-from key"),
-        pytest.param("dead", "--jsonl --key-from headers.order", marks=pytest.mark.exhaustive),
-        pytest.param("", "--jsonl --key-from key", marks=pytest.mark.exhaustive),
-        ("dead", "--lines --key-from :"),
-    ],
-)
-def test_an_item_is_not_dropped_as_a_duplicate_of_itself(
-    keyed: Path, source: str, options: str
-) -> None:
-    form = options.split()[0]
+@pytest.mark.parametrize("options", ["--jsonl --key-from key", "--lines --key-from :"])
+def test_an_item_is_not_dropped_as_a_duplicate_of_itself(keyed: Path, options: str) -> None:
     with mpqueue.Queue(keyed) as queue:
-        queue.put(b"1:one", key="1", headers={"order": "1"} if form == "--jsonl" else None)
-        if source:
-            with queue.consumer() as consumer:
-                consumer.reserve().dead_letter("failed")
-        if form == "--jsonl":  # The lines identify their queue, even after a filter or a file.
-            exported = run("export", keyed / source).stdout
+        queue.put(b"1:one", key="1")
+        if "--jsonl" in options:  # The lines identify their queue, even after a filter or a file.
+            exported = run("export", keyed).stdout
             error = run("put", keyed, *options.split(), stdin=exported, exit_code=2).stderr
             run("put", keyed, "--jsonl", "--key-from", "id", stdin=exported)
         else:
             cli = f"{sys.executable} -P -m mpqueue"
-            script = f"{cli} get {keyed / source} | {cli} put {keyed} {options}"
+            script = f"{cli} get {keyed} | {cli} put {keyed} {options}"
             done = subprocess.run(script, shell=True, capture_output=True, text=True)
-            assert done.returncode == 2
+            assert (done.returncode, len(queue)) == (2, 1)
             error = done.stderr
         assert "duplicate of itself" in error
-        assert len(queue.dead) == bool(source)
+
+
+@pytest.mark.parametrize(
+    ("form", "field", "edit"),
+    [("--lines", ":", True), ("--lines", ":", False), ("--jsonl", "key", True)],
+)
+def test_a_dead_letter_can_be_piped_back(keyed: Path, form: str, field: str, edit: bool) -> None:
+    with mpqueue.Queue(keyed) as queue, queue.consumer() as consumer:
+        queue.put(b"1:typo", key="1")
+        consumer.reserve().dead_letter("failed")
+        cli, sed = f"{sys.executable} -P -m mpqueue", "| sed s/typo/fixed/" if edit else ""
+        script = (
+            f"{cli} get {keyed}/dead {form} {sed} | {cli} put {keyed} {form} --key-from {field}"
+        )
+        subprocess.run(script, shell=True, check=True)
+        assert (len(queue), len(queue.dead)) == (1, 0)
+        with consumer.reserve() as item:
+            assert item.body.endswith(b"fixed" if edit else b"typo")
 
 
 def test_a_job_that_puts_its_own_key_is_told_how_to_retry(keyed: Path) -> None:

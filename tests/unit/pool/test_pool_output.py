@@ -273,7 +273,7 @@ def test_only_jobs_that_write_to_an_inherited_archive_fail(
 @FORK
 def test_a_job_that_puts_its_own_key_with_a_delay_fails(open_queue: OpenQueue) -> None:
     q = open_queue(key_window=10)
-    q.put_many([b"a", b"b"], keys=["a", "b"])
+    q.put_many([b"b", b"a"], keys=["b", "a"])
     summary = work(q, lambda _: q.put(b"a", key="a", delay=60), 0)
     assert (summary.done, [letter.body for letter in q.dead]) == (1, [b"a"])
 

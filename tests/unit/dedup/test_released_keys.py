@@ -1,0 +1,178 @@
+"""Dead-lettering an item releases its deduplication key, so that the job can be resubmitted."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import mpqueue
+from forked_cli import run_cli
+from mpqueue._core import retries
+from mpqueue.aio import AsyncQueue
+from mpqueue.codecs import Aes
+from mpqueue.reader import verify
+from mpqueue.stores import MemoryStore, StoreQueue
+
+Boot = Callable[..., Any]
+files_only = pytest.mark.parametrize("boot", ["files"], indirect=True)
+
+
+@pytest.fixture(params=["files", "store"])
+def boot(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Boot]:
+    """Return a function that opens a queue. Opening the same queue again simulates a reboot."""
+    queues: dict[str, Any] = {}
+    stores = defaultdict[str, MemoryStore](MemoryStore)
+
+    def reopen(name: str = "q", **options: Any) -> Any:
+        if name in queues:
+            queues[name].close()
+            monkeypatch.setenv("MPQ_BOOT_ID", uuid.uuid4().hex)
+        if request.param == "files":
+            queues[name] = mpqueue.Queue(tmp_path / name, key_window=10, **options)
+        else:
+            queues[name] = StoreQueue(stores[name], key_window=10, **options)
+        return queues[name]
+
+    yield reopen
+    for queue in queues.values():
+        queue.close()
+
+
+def fail_next(q: Any) -> None:
+    with q.consumer() as consumer:
+        consumer.reserve(0).dead_letter("failed")
+
+
+def is_accepted(q: Any, key: str = "job") -> bool:
+    before = len(q)
+    q.put(b"fixed", key=key)
+    return len(q) > before
+
+
+@pytest.mark.parametrize("reboots", [0, 2])
+@pytest.mark.parametrize("how", ["explicit", "attempts", "parked", "requeued", "dropped"])
+def test_a_dead_letter_can_be_resubmitted_once(boot: Boot, how: str, reboots: int) -> None:
+    q = boot(max_attempts=1) if how == "attempts" else boot()
+    q.put_many([b"slow", b"typo"], keys=["slow", "job"])
+    with q.consumer() as consumer:
+        slow, item = consumer.reserve(0), consumer.reserve(0)
+        if how == "requeued":
+            consumer.requeue(item)
+            item = consumer.reserve(0)
+        if how == "attempts":
+            item.nack(0)
+            assert consumer.reserve(0) is None
+        elif how == "parked":
+            consumer.park(item)
+        else:
+            item.dead_letter("failed")
+        slow.release()
+    if how == "dropped":
+        assert q.dead.purge() == 1
+    for _ in range(reboots):
+        q = boot()
+    assert [is_accepted(q, key) for key in ("slow", "job", "job")] == [False, True, False]
+    assert not is_accepted(boot())
+
+
+def test_a_resubmitted_item_can_fail_again(boot: Boot) -> None:
+    pytest.importorskip("cryptography")
+    for _ in range(3):
+        q = boot(codec=Aes(keys={1: bytes(range(32))}))
+        assert is_accepted(q)
+        fail_next(q)
+    assert q.dead.redrive() == len(q) == 3
+
+
+@pytest.mark.parametrize("redriven", [False, True])
+def test_a_put_with_a_released_item_key_is_not_refused(boot: Boot, redriven: bool) -> None:
+    q = boot()
+    q.put(b"typo", key="job")
+    if redriven:
+        fail_next(q)
+        q.dead.redrive()
+    with q.consumer() as consumer, consumer.reserve(0) as item:
+        key = item.key
+        if not redriven:
+            item.dead_letter("failed")
+        q.put(b"fixed", key=key, delay=60)
+    assert len(q) == 1
+
+
+def test_a_reused_seq_is_not_mistaken_for_that_of_a_redriven_item(boot: Boot) -> None:
+    q = boot()
+    q.put_many([b"done", b"typo"], keys=[None, "job"])
+    with q.consumer() as consumer:
+        consumer.reserve(0).ack()
+    fail_next(q)
+    q = boot()
+    q.dead.redrive()
+    with q.consumer() as consumer, consumer.reserve(0):
+        q.put(b"next", key="next", delay=60)
+    assert len(q) == 1
+
+
+def test_a_consumer_of_dead_letters_can_resubmit_them(boot: Boot) -> None:
+    q = boot()
+    q.put(b"typo", key="job")
+    fail_next(q)
+    with q.dead.queue.consumer() as consumer, consumer.reserve(0) as item:
+        if isinstance(q, StoreQueue):
+            q.put(b"fixed", key=item.key)
+        else:
+            asyncio.run(AsyncQueue(q).put(b"fixed", key=item.key))
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+@files_only
+@pytest.mark.parametrize("event", ["backup", "lost file", "reclaimed"])
+def test_a_release_is_kept_in_the_keys_file(boot: Boot, tmp_path: Path, event: str) -> None:
+    q = boot(segment_size=65536)
+    q.put(b"typo", key="job")
+    if event == "lost file":
+        Path(q.path, "keys").unlink()
+    fail_next(q)
+    if event == "backup":
+        mpqueue.backup(q.path, tmp_path / "copy")
+    elif event == "reclaimed":
+        with q.consumer() as consumer:
+            for _ in range(10):
+                q.put(bytes(30_000))
+                consumer.reserve(0).ack(durable=True)
+    assert not [each for each in verify(q.path).findings if each.file == "keys"]
+    assert is_accepted(boot("copy" if event == "backup" else "q"))
+
+
+@files_only
+def test_recovery_does_not_restore_the_key_from_a_copy_of_an_imported_item(boot: Boot) -> None:
+    source, q = boot("source"), boot()
+    source.put(b"typo", key="job")
+    run_cli("import", q.path, stdin=run_cli("export", source.path).stdout)
+    with q.consumer() as consumer:
+        consumer.requeue(consumer.reserve(0))
+    fail_next(q)
+    assert is_accepted(boot())
+
+
+def test_a_return_from_a_retry_queue_is_reported(
+    boot: Boot, caplog: pytest.LogCaptureFixture
+) -> None:
+    retries.warn_same_key.cache_clear()  # All memory stores have the same path.
+    main, retry = boot(), boot("retry")
+    main.put(b"job", key="job")
+    with main.consumer() as consumer:
+        for _ in range(2):  # A redelivery is expected to repeat its put.
+            retry.put(b"job", key=(item := consumer.reserve(0)).key)
+            item.nack(0)
+    assert not caplog.messages
+    with retry.consumer() as consumer, consumer.reserve(0) as item:
+        main.put(item.body, key=item.key)
+    assert "that retry will not happen" in caplog.text
