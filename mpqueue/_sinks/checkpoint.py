@@ -1,14 +1,22 @@
-"""The format of F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`."""
+"""Read and write F.mark, the checkpoint file of `mpqueue._sinks.rotating_file`."""
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
+import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from mpqueue._sinks import line_files
-from mpqueue._util import sector_record
+from mpqueue._util import descriptors, sector_record
 
 SLOT = sector_record.SIZE
+
+# A killed writer may release the lock on the checkpoint file slightly later than it releases the
+# queue's consumer role, so the next writer waits this long for the lock.
+_LOCK_WAIT_S = 5.0
 
 
 class Checkpoint(NamedTuple):
@@ -18,14 +26,14 @@ class Checkpoint(NamedTuple):
     queue: str
     epoch: int
     seq: int
-    inode: int  # 0 if the file was emptied and the caller has postponed its decision.
+    inode: int  # 0 if the file lacks lines and the caller has postponed its decision.
     size: int
     tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool
     boot: str
     enqueued_at: float = 0.0  # Only earlier versions set this field.
     appending: bool = True  # Whether part of a batch may follow `size`.
-    lines: int = 0  # The number of lines before `size`, or 0 if they were not counted.
+    lines: int = 0  # The number of lines or entries before `size`, or 0 if it is unknown.
     head: int = 0  # A hash of the start of the first line.
     # With `start_seq`, a queue position that precedes the first entry of the file. If the file
     # loses all its entries, writing resumes from this position. If entries do not contain their
@@ -34,6 +42,65 @@ class Checkpoint(NamedTuple):
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
+
+
+class CheckpointFile:
+    """The open checkpoint file of the data file `path`."""
+
+    def __init__(self, path: str, mode: int) -> None:
+        self._data_path, self._path = path, f"{path}.mark"
+        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+        try:
+            model = descriptors.stat_first(path, f"{path}.1")
+            fd = descriptors.open_or_create(self._path, flags, model, mode)
+        except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
+            raise OSError(error.errno, error.strerror, path) from error
+        self.file = descriptors.Descriptor(fd, self._path)
+        self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
+
+    def lock(self) -> None:
+        """Lock the file. The kernel releases the lock when the process exits."""
+        end = time.monotonic() + _LOCK_WAIT_S
+        while True:
+            try:
+                fcntl.flock(self.file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return
+            except BlockingIOError:
+                if time.monotonic() >= end:
+                    text = "another process is writing this file"
+                    raise BlockingIOError(errno.EAGAIN, text, self._data_path) from None
+            time.sleep(0.01)
+
+    def is_stale(self) -> bool:
+        """Return whether the file was changed, replaced or deleted since the last `write()`."""
+        if self._written is None:
+            return False
+        fd, (offset, slot) = self.file.fileno(), self._written
+        named = descriptors.stat_first(self._path)
+        if named is None or not os.path.samestat(named, os.fstat(fd)):
+            return True
+        return os.pread(fd, len(slot), offset) != slot
+
+    def read(self, warn: Callable[[str], object]) -> Checkpoint | None:
+        """Return the current checkpoint, or None if the file is empty or corrupt."""
+        saved = read_newest(self.file.fileno())
+        if saved is None and (data := os.pread(self.file.fileno(), 2 * SLOT + 1, 0)):
+            if not is_corrupt_checkpoint(data):
+                text = "mpqueue needs this name for its .mark file; move the existing file away"
+                raise FileExistsError(errno.EEXIST, text, self._path)
+            warn(f"{self._path} is corrupt; the last lines may be written twice")
+        return saved
+
+    def write(self, saved: Checkpoint, *, flush: bool) -> None:
+        """Write a checkpoint to the slot that its `turn` selects."""
+        offset, slot = SLOT * (saved.turn % 2), sector_record.pack(saved._asdict())
+        try:
+            fd, self._written = self.file.fileno(), None  # A failed write may be torn.
+            self._written = offset, slot[: os.pwrite(fd, slot, offset)]
+            if flush:
+                os.fdatasync(fd)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, self._path) from error
 
 
 def is_corrupt_checkpoint(data: bytes) -> bool:

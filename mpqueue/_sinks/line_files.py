@@ -116,6 +116,17 @@ def summarize(
     return Contents(size, lines, ending, last)
 
 
+def count_entries(
+    file: BinaryIO, position_of: Callable[[bytes], Position | None]
+) -> tuple[int, Position | None]:
+    """Return the number of entries in a file, and the position of the last one."""
+    entries, last = 0, None
+    file.seek(0)
+    for position in filter(None, map(position_of, file)):
+        entries, last = entries + 1, position
+    return entries, last
+
+
 def endings(path: str) -> Iterator[bytes]:
     """Yield the last bytes of the file and of each rotated file that has data, newest first."""
     for name in names_of(path):

@@ -35,7 +35,9 @@ written again. The exception is that F loses its last entries, for example becau
 an older copy. P is then moved back, so that those entries can be written again:
 
 - If entries contain their positions, P becomes the position of the last entry that remains. If F
-  still has its first line but no complete entry, P returns to its value from before that line.
+  still has its first line but no complete entry, P returns to its value from before that line. If
+  more entries are gone than can have followed the last one, F has a gap, and the caller decides
+  whether to reset P.
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines. The caller computes P from the number of lost lines.
 
@@ -58,14 +60,13 @@ import contextlib
 import errno
 import fcntl
 import os
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import BinaryIO, Self
 
 from mpqueue import _native
 from mpqueue._sinks import line_files
-from mpqueue._sinks.checkpoint import SLOT, Checkpoint, is_corrupt_checkpoint, read_newest
+from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
 from mpqueue._sinks.line_files import (
     CHUNK,
     TAIL,
@@ -77,16 +78,12 @@ from mpqueue._sinks.line_files import (
     names_of,
     read_head,
 )
-from mpqueue._util import descriptors, sector_record
+from mpqueue._util import descriptors
 from mpqueue._util.linux import boot_id, descriptor_path, inode_generation
 from mpqueue._util.plural import count
 from mpqueue._util.queue_files import refuse_queue_file
 
 Rewind = Callable[[Position, int, bytes, Position], Position]
-
-# A killed writer may release the lock on the checkpoint file slightly later than it releases the
-# queue's consumer role, so the next writer waits this long for the lock.
-_LOCK_WAIT_S = 5.0
 
 
 class RotatingFile:
@@ -105,7 +102,7 @@ class RotatingFile:
         rewind: Rewind | None = None,
         locate: Callable[[Position, bytes], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
-        on_emptied: Callable[[], bool] | None = None,
+        on_missing: Callable[[], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -130,7 +127,7 @@ class RotatingFile:
                 file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
-            on_emptied: Is called if the file was emptied or deleted and no copy of it is found. It
+            on_missing: Is called if the file was emptied or deleted or has a gap, with no copy. It
                 returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
             on_warning: Receives warnings for the operator.
@@ -146,7 +143,7 @@ class RotatingFile:
         self._backups = backups
         self._mode = 0o600 if private else 0o666
         self._position_of = position_of
-        self._on_emptied = on_emptied
+        self._on_missing = on_missing
         self._warn = on_warning
         self._boot = boot_id()
         self._position: Position = (0, 0)
@@ -155,12 +152,12 @@ class RotatingFile:
         self._choose_position = resume
         self._locate = locate
         self._lines, self._head = 0, Head()
+        self._saved: Position = (0, 0)  # The position in the last checkpoint.
         self._end = (0, 0)  # The size and the hash of the tail in the last checkpoint.
         # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
         # compares them with its entries to avoid duplicates.
         self._resuming = False
         self._turn = 0
-        self._written: tuple[int, bytes] | None = None  # The last slot's offset and contents.
         self._undecided = False  # See Checkpoint.inode.
         self._file: descriptors.Descriptor | None = None
         self._inode = self._generation = self._size = 0
@@ -170,16 +167,9 @@ class RotatingFile:
 
     def _attach(self) -> None:
         """Open and lock the checkpoint file, restore the saved state and open the data file."""
-        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+        self._mark = CheckpointFile(self.path, self._mode)
         try:
-            model = descriptors.stat_first(self.path, f"{self.path}.1")
-            fd = descriptors.open_or_create(self.path + ".mark", flags, model, self._mode)
-        except (FileNotFoundError, NotADirectoryError) as error:  # Report the user's path.
-            raise OSError(error.errno, error.strerror, self.path) from error
-        self._sidecar = descriptors.Descriptor(fd, self.path + ".mark")
-        self._written = None
-        try:
-            self._lock()
+            self._mark.lock()
             self._recover()
         except BaseException:
             self.close()
@@ -189,7 +179,7 @@ class RotatingFile:
         """Close the file and release its lock."""
         if self._file is not None:
             self._file.close()
-        self._sidecar.close()
+        self._mark.file.close()
 
     @property
     def _fd(self) -> int:
@@ -228,19 +218,13 @@ class RotatingFile:
             self._require_checkpoint()
         if self._resuming or self._lost:
             return
-        if os.path.exists(self.path) or (self._on_emptied and self.was_deleted()):
+        if os.path.exists(self.path) or (self._on_missing and self.was_deleted()):
             self._follow()
 
     @property
     def stale(self) -> bool:
         """Whether another program has changed, replaced or deleted the checkpoint file (I6)."""
-        if self._written is None or self._lost:
-            return False
-        fd, (offset, slot) = self._sidecar.fileno(), self._written
-        named = descriptors.stat_first(f"{self.path}.mark")
-        if named is None or not os.path.samestat(named, os.fstat(fd)):
-            return True
-        return os.pread(fd, len(slot), offset) != slot
+        return not self._lost and self._mark.is_stale()
 
     def was_deleted(self) -> bool:
         """Return whether the open file was deleted without being renamed first."""
@@ -257,7 +241,7 @@ class RotatingFile:
 
     @property
     def _lost(self) -> bool:
-        return self._sidecar.lost or (self._file is not None and self._file.lost)
+        return self._mark.file.lost or (self._file is not None and self._file.lost)
 
     def write(self, entries: Iterable[tuple[Position, bytes]]) -> None:
         """Append entries in position order. The caller may ack their items on return.
@@ -271,7 +255,7 @@ class RotatingFile:
             self.close()
             self._resuming = False
             self._attach()
-        self._sidecar.fileno()  # Raises if the file is closed.
+        self._mark.file.fileno()  # Raises if the file is closed.
         self._require_checkpoint()
         if self._resuming:
             entries = self._resume(deque(entries))
@@ -395,7 +379,7 @@ class RotatingFile:
         if self._size == len(data):
             # Hash `data` instead of reading the file, which log rotation may already have emptied.
             self._head = head_of(data)
-        if self._rewind is not None and (self._lines or self._size == len(data)):
+        if self._position_of or (self._rewind and (self._lines or self._size == len(data))):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
 
@@ -476,7 +460,7 @@ class RotatingFile:
         """Look for a rotated copy of the file, and move `position` back if the copy lacks entries.
 
         This covers rotation by copying, such as logrotate's copytruncate. If the file was emptied
-        and no copy is found, rewind all its lines or let `on_emptied` decide.
+        and no copy is found, rewind all its lines or let `on_missing` decide.
         """
         undecided, self._undecided = self._undecided, False
         if not self._head.start:
@@ -485,10 +469,15 @@ class RotatingFile:
         intact = original and self._has_tail(bytes_before(self._fd, self._end[0]))
         if intact and self._is_current_file():
             return
-        if self._on_emptied and self.was_deleted():  # No reader can open the original any more.
+        if self._on_missing and self.was_deleted():  # No reader can open the original any more.
             undecided, original, intact = True, False, False
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
-            if intact or self._has_complete_copy():
+            complete = intact or self._has_complete_copy()
+            # A postponed decision does not preserve the tail, which identifies a complete copy.
+            if (undecided or not complete) and self._has_gap():
+                undecided = True
+                break
+            if complete:
                 # The current file is a new one, even if it starts with the same line.
                 self._lines, self._head = 0, Head()
                 return
@@ -503,13 +492,29 @@ class RotatingFile:
             found = line_files.read(self.path, line_files.summarize)
             if found and found.size and self._locate is not None:
                 self._move_back(self._locate(self._position, found.ending))
-        elif emptied and self._on_emptied is not None:
+        elif emptied and self._on_missing is not None:
             # Save the open question first, because a later rotation would remove the evidence.
             self._inode, inode, self._undecided = 0, self._inode, True
             self._write_checkpoint()
-            if self._on_emptied():
+            if self._on_missing():
                 self._position = (0, 0)
             self._inode, self._undecided = inode, False
+
+    def _has_gap(self) -> bool:
+        """Return whether the newest file with the same first line lacks entries before its last."""
+        position_of = self._position_of
+
+        def check(file: BinaryIO) -> bool | None:
+            if position_of is None or not self._head.matches(head_of(line := file.readline())):
+                return None
+            entries, last = line_files.count_entries(file, position_of)
+            if last and last[0] < self._saved[0] and entries < self._lines:
+                # An epoch skips many sequence numbers, so only consecutive ones rule out a gap.
+                return entries <= last[1] - (position_of(line) or (0, 1))[1]
+            return last is not None and self._lines - entries > max(0, self._saved[1] - last[1])
+
+        results = (line_files.read(name, check) for name in names_of(self.path) if self._on_missing)
+        return next((result for result in results if result is not None), False)
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
         """Move `position` back over the lines of an emptied file that were not repeated before."""
@@ -532,7 +537,7 @@ class RotatingFile:
             blank = os.pread(self._fd, 2, 0) in line_files.BLANK
             if self._is_current_file() or (blank and os.fstat(self._fd).st_nlink > 0):
                 return True
-        written = os.fstat(self._sidecar.fileno()).st_mtime_ns
+        written = os.fstat(self._mark.file.fileno()).st_mtime_ns
         return line_files.has_empty_successor(self.path, written)
 
     def _is_current_file(self) -> bool:
@@ -611,6 +616,9 @@ class RotatingFile:
         is_copy = self._head.matches(head)
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
+        elif self._position_of is not None and not self._is_counted(self._fd, same_inode):
+            with open(self._fd, "rb", closefd=False) as file:
+                self._lines = line_files.count_entries(file, self._position_of)[0] if size else 0
         self._size, self._head, self._tail = size, head, tail
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
@@ -638,9 +646,13 @@ class RotatingFile:
         self._position = min(self._position, last or (self._start if is_copy else self._position))
         return last is not None
 
+    def _is_counted(self, fd: int, same_inode: bool) -> bool:
+        """Return whether `_lines` still describes the committed part of a file."""
+        return bool(same_inode and self._lines and bytes_before(fd, self._size) == self._tail)
+
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> None:
         """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
-        intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
+        intact = self._is_counted(fd, same_inode)
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
@@ -656,21 +668,8 @@ class RotatingFile:
 
     # ---- The checkpoint file
 
-    def _lock(self) -> None:
-        """Lock the checkpoint file. The kernel releases the lock when the process exits."""
-        end = time.monotonic() + _LOCK_WAIT_S
-        while True:
-            try:
-                fcntl.flock(self._sidecar.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            except BlockingIOError:
-                if time.monotonic() >= end:
-                    text = "another process is writing this file"
-                    raise BlockingIOError(errno.EAGAIN, text, self.path) from None
-            time.sleep(0.01)
-
     def _recover(self) -> None:
-        saved = self._read_checkpoint()
+        saved = self._mark.read(self._warn)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
@@ -681,11 +680,10 @@ class RotatingFile:
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
-            self._start = saved.start_epoch, saved.start_seq
-            if self._rewind is not None:
-                self._lines = saved.lines
-                if self._position != position:
-                    self._start = (0, 0)
+            self._start, self._saved = (saved.start_epoch, saved.start_seq), position
+            self._lines = saved.lines if self._rewind or self._position_of else 0
+            if self._rewind is not None and self._position != position:
+                self._start = (0, 0)
             self._find_interrupted_batch(saved)
             self._resuming &= queue == self._queue
         if not self._resuming:
@@ -702,7 +700,7 @@ class RotatingFile:
     def _write_both_slots(self) -> None:
         self._write_checkpoint()
         self._write_checkpoint()
-        os.fdatasync(self._sidecar.fileno())
+        os.fdatasync(self._mark.file.fileno())
 
     def _find_interrupted_batch(self, saved: Checkpoint) -> None:
         """Open the data file that `saved` describes, and check for an interrupted batch.
@@ -746,15 +744,6 @@ class RotatingFile:
                     return name
         return None
 
-    def _read_checkpoint(self) -> Checkpoint | None:
-        saved = read_newest(self._sidecar.fileno())
-        if saved is None and (data := os.pread(self._sidecar.fileno(), 2 * SLOT + 1, 0)):
-            if not is_corrupt_checkpoint(data):
-                text = "mpqueue needs this name for its .mark file; move the existing file away"
-                raise FileExistsError(errno.EEXIST, text, f"{self.path}.mark")
-            self._warn(f"{self.path}.mark is corrupt; the last lines may be written twice")
-        return saved
-
     def _write_checkpoint(self, *, intent: bool = False) -> None:
         """Write the checkpoint to the next slot of the checkpoint file.
 
@@ -779,17 +768,11 @@ class RotatingFile:
             start_seq=self._start[1],
             generation=self._generation,
         )
-        self._end = saved.size, saved.tail
-        offset, slot = SLOT * (saved.turn % 2), sector_record.pack(saved._asdict())
+        self._end, self._saved = (saved.size, saved.tail), self._position
         self._require_checkpoint()
-        try:
-            fd, self._written = self._sidecar.fileno(), None  # A failed write may be torn.
-            self._written = offset, slot[: os.pwrite(fd, slot, offset)]
-            if not intent:
-                self._flush(fd)
-                self._turn = saved.turn
-        except OSError as error:
-            raise OSError(error.errno, error.strerror, f"{self.path}.mark") from error
+        self._mark.write(saved, flush=self._synced and not intent)
+        if not intent:
+            self._turn = saved.turn
 
 
 def _is_partial_write(found: bytes, data: bytes) -> bool:

@@ -10,6 +10,7 @@ The command's exit status determines the outcome:
 
 An interrupted command cannot report its progress, so forwarding resumes from the offset stored in
 the queue. A batch may therefore be repeated. A repeated record has the same `id` as before.
+During a resend, that offset is ahead of the command, so the receipt records the progress.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ import time
 from collections.abc import Sequence
 from io import FileIO
 
+from mpqueue import _native
+from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._util import child_status
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
@@ -53,11 +56,22 @@ class Command:
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
+        self._identity = 0
+
+    @property
+    def receipt(self) -> int:
+        """A hash of the command and the source, followed by the last position that was written."""
+        return self._identity << 128 | position_of(self._confirmed)
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
         self._queue = source.uuid
-        self._confirmed = source.confirmed if source.receipt >= 0 else None
+        self._identity = _native.xxh64(os.fsencode(source.uuid + source.name + self.address))
+        self._confirmed = source.confirmed
+        if source.receipt < 0:
+            identity, written = divmod(~source.receipt, 1 << 128)
+            written = min(written, position_of(source.confirmed))
+            self._confirmed = offset_of(written) if written and identity == self._identity else None
         self._decrypted_from = source.decrypted_from
 
     def last_offset(self) -> Offset | None:

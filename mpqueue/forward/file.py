@@ -108,7 +108,7 @@ class LinesFile:
             backups=self._backups,
             private=bool(self._decrypted_from),
             position_of=partial(offset_in, self._queue),
-            on_emptied=self._must_resend,
+            on_missing=self._must_resend,
             on_warning=self._warn,
         )
         return self._file
@@ -116,9 +116,10 @@ class LinesFile:
     def _must_resend(self) -> bool:
         if (choice := self._acked()) is None:
             raise SinkRefused(
-                "the file was emptied or deleted and no readable copy is next to it, so unread "
-                "lines may have been lost. Pass --acked resend to send the acked items again, or "
-                "--acked skip if all lines were saved. To avoid this, rename the file first"
+                "the file was emptied or deleted, or lacks lines in its middle, and no readable "
+                "copy is next to it, so unread lines may have been lost. Pass --acked resend to "
+                "send the acked items again, or --acked skip if all lines were saved. To avoid "
+                "this, rename the file first"
             )
         return choice == "resend"
 

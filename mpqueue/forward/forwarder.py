@@ -515,7 +515,7 @@ class Forwarder:
             self._reached, self._acked = True, None  # A later doubt needs a new choice.
             if not self._writes_failing:
                 self._note_success()
-            for batch in _batches(self._missing(reconciler), self._batch, self._batch_bytes):
+            for batch in self._in_batches(self._missing(reconciler)):
                 while batch:
                     accepted = self._write(reconciler, batch)
                     self.resent += accepted
@@ -530,7 +530,14 @@ class Forwarder:
                 reconciler.report_resent(self.resent - resent)
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
-        return reconciler.missing_records()
+        return reconciler.missing_records(lambda records: sum(map(len, self._in_batches(records))))
+
+    def _in_batches(self, records: Iterable[Record]) -> Iterable[list[Record]]:
+        """Yield batches of records, and send a heartbeat between them."""
+        for number, batch in enumerate(_batches(records, self._batch, self._batch_bytes)):
+            if number:
+                self._heartbeat()
+            yield batch
 
 
 def _batches(records: Iterable[Record], max_items: int, max_bytes: int) -> Iterable[list[Record]]:

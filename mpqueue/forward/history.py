@@ -6,7 +6,7 @@ forwarder's record of the positions that it has sent. See `mpqueue._model.ledger
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from mpqueue._model import layout
 from mpqueue._model.forward_file import State
 from mpqueue._model.ledger import Change, Kind, Ledger, Position, Span, offset_of, position_of
 from mpqueue.codecs.registry import decode_body
+from mpqueue.exceptions import CodecError
 from mpqueue.forward.record import Record
 from mpqueue.pipeline import _sink_headers
 from mpqueue.reader.segment import list_segments, read_rolls
@@ -79,11 +80,17 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     return spans + everything.clip(after, until)
 
 
-def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterator[Record]:
+def missing_records(
+    queue: Queue[Any],
+    ledger: Ledger,
+    latest: float,
+    on_undecodable: Callable[[CodecError], object] = lambda error: None,
+) -> Iterator[Record]:
     """Yield the records that the sink has lost and that the queue's files still contain.
 
     Items that were put after the Unix time `latest` are omitted, because they cannot have been
-    sent, whatever their position. If `latest` is 0, there is no such limit.
+    sent, whatever their position. If `latest` is 0, there is no such limit. Items that cannot
+    be decoded are omitted too, and reported to `on_undecodable`.
     """
     missing = ledger.between(ledger.sink, ledger.confirmed)
     if not missing:
@@ -100,7 +107,11 @@ def missing_records(queue: Queue[Any], ledger: Ledger, latest: float) -> Iterato
                 continue
             if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
                 continue  # A delayed item is normally sent from a later position.
-            body = decode_body(queue, found.body, found.id, found.seq)
+            try:
+                body = decode_body(queue, found.body, found.id, found.seq)
+            except CodecError as error:
+                on_undecodable(error)
+                continue
             moved = found.id != f"{queue.uuid}:{found.epoch}:{found.seq}"
             headers = _sink_headers(found.id, found.body, found.headers, moved)
             yield Record(offset, body, headers, found.enqueued_at)

@@ -375,7 +375,8 @@ class NatsSubject:
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
         running = hash_servers(self._limits.to_save(self._running.ids))
-        return Receipt(seq, reordered, self._created, running, repairing, removed).pack()
+        repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
+        return Receipt(seq, repaired, reordered, self._created, running, repairing, removed).pack()
 
     def _may_have_lost(self) -> bool:
         end, running = self._confirmed or _NO_OFFSET, self._limits.to_trust(self._running.ids)
@@ -417,6 +418,8 @@ class NatsSubject:
         corrupt = strict and await self._find_corruption()
         last = await self._message(subject=self._subject)
         found, receipt = await self._follow_chain(last, saved, strict)
+        if last and (self.receipt == NO_EVIDENCE or self._offset(last) > (found or _NO_OFFSET)):
+            receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
         # A removed message leaves no trace of its offset. The subject's last message shows where a
         # loss begins only if the stream removes its oldest messages first.
         at_end = last is not None and found == self._offset(last) and not self._readers_remove
@@ -510,9 +513,9 @@ class NatsSubject:
             start = (end, saved.seq) if self._confirmed else (_NO_OFFSET, 0)
             if gap := await find_break(self._next_link, start):
                 limits.append(gap)
-        # `undone` means that resent messages had filled a gap and are now gone: the subject ends
-        # before the receipt's sequence number, but still has the confirmed offset.
-        undone = self.receipt > 0 and last.seq < saved.seq and self._offset(last) >= end
+        # `undone` means that a rollback may have removed resent messages that had filled a gap.
+        repaired = saved.repaired or (self.receipt > 0 and self._offset(last) >= end)
+        undone = bool(repaired) and last.seq < saved.seq
         gap = (_NO_OFFSET, 0) if corrupt else None
         if not gap and (strict or not self._readers_remove):
             doubt = strict or (restarted and saved.created and not was_drained(self.receipt, end))
@@ -539,6 +542,9 @@ class NatsSubject:
         while True:
             first = await self._next_link(1)
             if whole and (first is None or first.after != _NO_OFFSET):
+                if first and read_all and not self._readers_remove:
+                    # A repair may have appended the queue's first messages.
+                    return await find_break(self._next_link, (_NO_OFFSET, 0))
                 return _NO_OFFSET, 0
             gap = first and await find_break(self._next_link, (first.offset, first.seq), holes)
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
@@ -630,7 +636,7 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        seq, reordered, created, *_ = Receipt.unpack(self.receipt)
+        seq, _, reordered, created, *_ = Receipt.unpack(self.receipt)
         if seq and (message := await self._message(seq=seq)):
             own = message.subject == self._subject
             return bool(own and (reordered or self._offset(message) >= self._confirmed))

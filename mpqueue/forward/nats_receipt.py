@@ -30,6 +30,9 @@ number, or has a different message there.
 `repairing` is set while the messages after a gap are being resent. The subject's newest messages
 then do not show how far the repair has come, so the sink offset is taken from the receipt.
 
+`repaired` stays set once the subject has had a gap, or if its history is unknown. A rollback can
+restore the gap without changing `removed`, so only an unbroken chain is then accepted.
+
 In a cluster, the sink also looks for gaps between the remaining messages on every connection,
 because the new leader may be a replica that has lost some.
 
@@ -53,7 +56,7 @@ REMOVED_MODULUS = (1 << 23) - 15
 
 _CREATED_BITS, _SERVER_BITS, _DRAINED_BITS = 32, 24, 16
 _SERVERS = 3
-_WIDTHS = (47, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _DRAINED_BITS)
+_WIDTHS = (46, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _DRAINED_BITS)
 
 
 class Receipt(NamedTuple):
@@ -61,6 +64,8 @@ class Receipt(NamedTuple):
 
     seq: int
     """The highest stream sequence number on which the confirmation depends."""
+    repaired: int
+    """Whether an earlier state of the subject may have a gap."""
     reordered: int
     """Whether the message at `seq` filled a gap, and so is not the confirmed message itself."""
     created: int

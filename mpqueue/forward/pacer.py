@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from time import monotonic
 
+from mpqueue._util.plural import count
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkUnavailable
 
@@ -62,6 +63,9 @@ class Pacer:
                 self._shrink(sum(map(_size, records)), took)
             elif self._failing:
                 self._shrink(sum(map(_size, records)), _ASSUMED_TIMEOUT_S)
+            if self._failing and len(records) == 1:
+                seq, size = records[0].offset[1], len(records[0].body)
+                error.args = (f"record {seq} ({count(size, 'byte')}) keeps failing: {error}",)
             self._failing = True
             if took >= timeout_s:
                 remedy = "increase --timeout"

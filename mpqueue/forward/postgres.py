@@ -30,6 +30,10 @@ OIDs repeat across clusters and databases. The table's identity is therefore a h
 database's OID, the cluster's system identifier and the transaction that created the table. The
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
+A repair resets the queue's offset, and in the same transaction stores a random token in an extra
+row of mpq_source. The token is part of the identity, so a standby or backup from before the repair
+counts as another table.
+
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
 """
@@ -81,6 +85,11 @@ _TABLES = {
 # created the table and written to it.
 _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
+_REPAIR = (
+    f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s) "
+    "INSERT INTO mpq_source (queue, name, host) VALUES (%s, '(repair)', %s) "
+    "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
+)
 _COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
@@ -230,7 +239,7 @@ class PostgresTables:
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
-        self._warned = False
+        self._warned = self._decrypted = False
         self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
@@ -248,6 +257,7 @@ class PostgresTables:
         """Implement `Sink.open`."""
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
+        self._decrypted = bool(source.decrypted_from)
         with self._errors(hidden=self._server_options):
             self._session = connect(
                 self._url,
@@ -313,7 +323,8 @@ class PostgresTables:
         The module docstring gives the conditions. `last` is the sink offset, which must have been
         read before this call.
         """
-        where = f"{_IDENTITY}, {self._location_query()}, {_PARTITIONS}"
+        token = f"(SELECT host FROM mpq_source WHERE queue = '{self._repair_key}')"
+        where = f"concat({_IDENTITY}, {token}), {self._location_query()}, {_PARTITIONS}"
         try:
             *found, oldest = self._fetch_in_fixed_format(
                 f"SELECT {where}, "
@@ -329,6 +340,10 @@ class PostgresTables:
         identity += self._server.cluster.encode()
         self.receipt, replaced = renew(self.receipt, identity, listing, last[1], oldest is None)
         return replaced
+
+    @property
+    def _repair_key(self) -> uuid.UUID:
+        return uuid.uuid5(self._queue, "(repair)")  # No queue can have this name.
 
     def _fetch_in_fixed_format(self, query: str, values: Sequence[object] | None = None) -> Any:
         # The statements of one request form a transaction, which limits the scope of SET LOCAL.
@@ -376,8 +391,9 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
             if self._table_was_replaced(last) and epoch and self._must_resend():
-                self._session.execute(f"{_RESET_OFFSETS} WHERE queue = %s", [self._queue])
+                self._session.execute(_REPAIR, [self._queue, self._repair_key, uuid.uuid4().hex])
                 epoch = next_seq = 0
+                self._table_was_replaced((0, 0))  # Include the new token in the receipt.
         self._offset = epoch, next_seq
         return last if epoch else None
 
@@ -399,6 +415,7 @@ class PostgresTables:
                         self._copy(batch, stored or set())
                     return len(batch)
                 except psycopg.Error as error:
+                    self._conceal(error)
                     if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                         raise
                     if isinstance(error, errors.UniqueViolation) and stored is None:
@@ -449,6 +466,7 @@ class PostgresTables:
                 with self._session.cursor().copy(_COPY) as copy:
                     copy.write(_BEGIN + self._rows(batch) + _END)
         except psycopg.Error as error:
+            self._conceal(error)
             if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                 raise
             if half := len(batch) // 2:
@@ -456,6 +474,15 @@ class PostgresTables:
             if error.diag.source_function != "ExecFindPartition":  # A reader dropped the partition.
                 return {batch[0].offset: f"{_line(error)} (a reader may already have this item)"}
         return {}
+
+    def _conceal(self, error: psycopg.Error) -> None:
+        """Replace the server's message about decrypted rows, because it can quote them."""
+        if self._decrypted and error.sqlstate:
+            name = error.diag.constraint_name
+            error.args = (
+                f"{type(error).__name__} (SQLSTATE {error.sqlstate}){f' in {name}' if name else ''}"
+                "; the message may quote decrypted data, so see the server's log",
+            )
 
     def _copy(self, batch: Sequence[Record], stored: set[Offset]) -> None:
         """Commit the batch and its offset. The records in `stored` already have a row."""

@@ -38,7 +38,7 @@ from typing import Any, NamedTuple, NoReturn
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import State
+from mpqueue._model.forward_file import NAME, State
 from mpqueue._model.ledger import (
     NO_EVIDENCE,
     Base,
@@ -61,6 +61,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._util import descriptors
 from mpqueue._util.plural import count
+from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
@@ -80,6 +81,11 @@ _START_OVER = (
 _SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether readers removed them"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
 _FOREIGN = "the sink has a record that is not in the ledger"
+_RETAIN = "increase the queue's retain option to keep acked items for resending"
+_NO_LEDGER = (
+    "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
+    "or before a restore, if any, can no longer be checked"
+)
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
     "found that the sink had lost acked items, or may have lost them"
@@ -152,6 +158,7 @@ class Reconciler:
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
+        self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
         self._sink_is_new = False  # Whether the missing records may have gone elsewhere.
         self.exact = not file.state.unreported
@@ -219,6 +226,14 @@ class Reconciler:
                     "is corrupt)"
                 )
                 unrecorded = resolved if choice == "resend" else 0
+                if last and self._file.name == NAME:
+                    self._on_choice(_NO_LEDGER)
+            elif last and self._file.name == NAME and self._choice(_NO_LEDGER) != "skip":
+                raise SinkRefused(
+                    f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
+                    "--acked skip. Otherwise, forward with --acked resend under another --name, "
+                    "or to another file for a file sink"
+                )
         return Probe(state, bases, last, gaps, unrecorded, restored)
 
     def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
@@ -662,19 +677,27 @@ class Reconciler:
 
     # ---- Records that the sink has lost
 
-    def missing_records(self) -> Iterator[Record]:
-        """Return the lost records that can be resent.
+    def missing_records(self, count_all: Callable[[Iterator[Record]], int]) -> Iterator[Record]:
+        """Return the lost records that can be resent. `count_all` counts them for `strict`.
 
         Raises:
             SinkLost: `strict` is set, and some lost records cannot be resent.
         """
-        arguments = self._queue, self.ledger, self._file.state.offered_time
+        arguments = self._queue, self.ledger, self._file.state.offered_time, self._note_undecodable
         if self._strict:
             change = self.ledger.write_off()
-            available = sum(1 for _ in history.missing_records(*arguments))
+            available = count_all(history.missing_records(*arguments))
             if change.lost > available:
                 raise SinkLost(self._describe_loss(change.lost - available, change.exact))
         return history.missing_records(*arguments)
+
+    def _note_undecodable(self, error: CodecError) -> None:
+        cause = error.__cause__  # The message of any other error could quote the item.
+        reason = cause if isinstance(cause, KeyMismatch) else type(cause).__name__
+        self._advice = (
+            f"item {error.id} cannot be decoded ({reason}); keep an encryption key for as long as "
+            "its acked items may have to be resent"
+        )
 
     def write_off(self) -> None:
         """Count the records that the sink is still missing as lost."""
@@ -699,7 +722,7 @@ class Reconciler:
         """Warn that `lost` records were counted as lost since the previous warning."""
         self.exact &= self.offset_is_exact
         self._warn(self._describe_loss(lost, self._exact))
-        self._exact, self._skips_missing = True, False
+        self._exact, self._skips_missing, self._advice = True, False, _RETAIN
 
     def _apply(self, change: Change) -> None:
         if change.lost and self._strict:
@@ -732,8 +755,7 @@ class Reconciler:
         verb = "lacks" if self._sink_is_new else "lost"
         return (
             f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
-            f"{count(lost, 'record')} that could not be resent; increase the queue's retain option "
-            "to keep acked items for resending"
+            f"{count(lost, 'record')} that could not be resent; {self._advice}"
         )
 
 

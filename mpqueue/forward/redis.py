@@ -35,6 +35,8 @@ from mpqueue.forward.sink import (
 )
 
 _OVERHEAD = 1 << 16
+_SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
+"""The settings that limit the size of a body, with their defaults."""
 _NO_ID = b"0-0"
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
@@ -83,7 +85,7 @@ class RedisStream:
         self._acked: Callable[[], str | None]
         self._key = ""
         self._last_id = _NO_ID
-        self._body_max = 0
+        self._body_max, self._size_setting = 0, ""
 
     @property
     def receipt(self) -> int:
@@ -166,7 +168,7 @@ class RedisStream:
 
     def _exceeded_limit(self, record: Record) -> str | None:
         if (size := len(record.body)) > self._body_max:
-            return f"a body of {size} bytes is too large for Redis; raise proto-max-bulk-len"
+            return f"a body of {size} bytes is too large for Redis; raise {self._size_setting}"
         return None
 
     def _check_writable(self) -> None:
@@ -199,7 +201,9 @@ class RedisStream:
                 f"{self._key} is a copy or another stream, and has never had at least "
                 f"{count(omitted, 'acked item')}"
             )
-        if unread := self._count_removed_unread(stream, now.removed, before.removed):
+        # A rollback may have restored a stream that was renamed in order to repair it.
+        known = 0 if now.seq < before.seq or now.removed < before.removed else before.removed
+        if unread := self._count_removed_unread(stream, now.removed, known):
             self._require_skip(
                 f"{count(unread, 'item', 'were')} removed from {self._key} without being read by "
                 "any consumer group. To prevent this, trim with XTRIM MINID instead of MAXLEN and "
@@ -261,9 +265,12 @@ class RedisStream:
         """
         settings: dict[str, str] = {}
         with _if_permitted():
-            for pattern in ("maxmemory*", "*append*", "proto-max-bulk-len"):
+            for pattern in ("maxmemory*", "*append*", *_SIZE_LIMITS):
                 settings.update(self._client.config_get(pattern))
-        self._body_max = int(settings.get("proto-max-bulk-len", 512 << 20)) - _OVERHEAD
+        self._body_max, self._size_setting = min(
+            (int(settings.get(name, default)) - _OVERHEAD, name)
+            for name, default in _SIZE_LIMITS.items()
+        )
         info = {}
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.

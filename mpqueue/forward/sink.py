@@ -5,6 +5,10 @@ resumes after it, so each record is stored once. A sink must therefore never ret
 itself. A failed write may store the first records of the batch, but must not skip any. A write must
 fail if the sink's offset is no longer the one that it last reported.
 
+A rollback normally leaves every record up to the sink's offset. That is not true of a state from
+before a *repair*, which is a resend that fills a gap below the offset. A sink that makes repairs
+must therefore recognize such a state, even if its offset is the confirmed one.
+
 The `exec:` sink is an exception. It cannot store an offset, and may receive a batch twice.
 """
 

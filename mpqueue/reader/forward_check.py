@@ -11,8 +11,8 @@ from mpqueue.reader.files import Finding
 
 _READ_ATTEMPTS = 3  # A read can be torn if a running forwarder updates the file at the same time.
 _LEDGER_LOST = {
-    NAME: "so the forwarder cannot tell which acked items were sent; if the sink lacks any, the "
-    "next `mpqueue forward` requires --acked resend or --acked skip",
+    NAME: "so the forwarder cannot tell which acked items were sent; the next "
+    "`mpqueue forward` requires --acked resend or --acked skip",
     LOGD_NAME: "so `mpqueue logd` may repeat its last batch and cannot rewrite earlier lines",
 }
 

@@ -344,13 +344,16 @@ def test_items_put_after_a_restore_are_forwarded(
         shutil.copytree(tmp_path / "copy", spool, dirs_exist_ok=True)
 
 
-def test_forwarding_continues_without_the_state_file_if_the_offset_is_unambiguous(
+def test_forwarding_continues_without_the_state_file_after_one_choice(
     open_queue: OpenQueue, spool: Path
 ) -> None:
     q, sink = open_queue(), MemorySink()
     q.put(b"1")
     run(q, sink)
     (spool / "forward").unlink()
+    with pytest.raises(forward.SinkRefused, match="--acked skip"):
+        run(q, sink)
+    run(q, sink, acked="skip")
     q.put(b"2")
     run(q, sink)
     assert sink.bodies() == [b"1", b"2"]
@@ -635,7 +638,7 @@ def test_an_overtaken_item_that_cannot_be_moved_is_an_error_and_stays_queued(
     monkeypatch.setattr(offsets, "_FULL_RETRY_S", 0.01)
     with monkeypatch.context() as patch, pytest.raises(mpqueue.NoSpace):
         patch.setattr(mpqueue.Consumer, "requeue", requeue)
-        run(q, sink)
+        run(q, sink, acked="skip")
     while len(q):
         run(q, sink)
     assert sink.bodies() == [b"1", b"late"]

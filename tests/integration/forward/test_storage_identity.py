@@ -79,7 +79,7 @@ def test_the_receipt_of_another_sink_does_not_explain_missing_messages(
     q.put_many([b"1", b"2"])
     forward_once(nats.url, "--create")
     try:
-        drained = Receipt(2, False, 1, 1, drained=hash_offset((q.stats().epoch, 2)))
+        drained = Receipt(2, False, False, 1, 1, drained=hash_offset((q.stats().epoch, 2)))
         other.receipt = drained.pack()
         run(q, other, acked="skip")
         nats.call(lambda js: js.purge_stream("mpq", keep=1))
@@ -124,7 +124,7 @@ def test_an_unreported_loss_outlives_the_state_file(
     elif how != "corrupt":
         mpqueue.backup(q.path, path := tmp_path / "copy")
     with mpqueue.Queue(path) as later:
-        assert run(later, sink).lost == failed.lost > 0
+        assert run(later, sink, acked="skip").lost == failed.lost > 0
         assert run(later, sink).lost == 0
 
 

@@ -7,9 +7,11 @@ Their offsets outlive their rows, so only a receipt distinguishes a drained tabl
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from copy import deepcopy
 from pathlib import Path
 from random import Random
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from hypothesis import Phase, given, settings
@@ -29,20 +31,28 @@ class Tables(Broker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.tables = [b"first", b"second"]
+        self.tokens: dict[tuple[int, str, str], bytes] = {}  # Each repair stores a new one.
         self.writes: list[list[tuple[list[Record], int]]] = [[], []]  # Undo logs for rollbacks.
 
     def open(self, source: Source) -> None:
         super().open(source)
         self.receipt, self.acked = source.receipt, source.acked
+        self.key = self.server, source.uuid, source.name
+
+    def was_replaced(self) -> bool:
+        seq, empty = (self.end() or (0, -1))[1], all(each.body == GONE for each in self.stream)
+        identity = self.tables[self.server] + self.tokens.get(self.key, b"")
+        self.receipt, replaced = renew(self.receipt, identity, b"", seq, empty)
+        return replaced
 
     def last_offset(self) -> tuple[int, int] | None:
-        seq, empty = (self.end() or (0, -1))[1], all(each.body == GONE for each in self.stream)
-        self.receipt, replaced = renew(self.receipt, self.tables[self.server], b"", seq, empty)
-        if replaced and self.stream:
+        if self.was_replaced() and self.stream:
             if (choice := self.acked()) is None:
                 raise SinkRefused("the table was replaced; pass --acked resend")
             if choice == "resend":
                 self.stream.clear()
+                self.tokens[self.key] = uuid4().bytes
+                self.was_replaced()
         return super().last_offset()
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -136,6 +146,18 @@ class StorageWorld(World):
             stream, length = log.pop()
             del stream[length:]
 
+    def undo_repair(self, sends: int, kill_at: int = 0) -> None:
+        """Damage the table, take a snapshot, repair the table, send more items, and roll back."""
+        broker = self.broker
+        self.truncate(broker.server)
+        for stream in broker.streams.values():  # A mapping proxy cannot be copied.
+            stream[:] = [each._replace(headers=dict(each.headers)) for each in stream]
+        snapshot = deepcopy((broker.streams, broker.tokens, broker.writes))
+        self.run(kill_at=kill_at)
+        for _ in range(sends):
+            self.send()
+        broker.streams, broker.tokens, broker.writes = snapshot
+
     def use_backup(self) -> None:
         self.paths.append(self.directory / f"backup{len(self.paths)}")
         mpqueue.backup(*self.paths[-2:])
@@ -164,6 +186,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
             (0.3, ("drain",)),
             (0.1, ("use_backup",)),
             (0.3, ("truncate", pick(servers))),
+            (0.2, ("undo_repair", pick([0, 1]), pick(kills))),
             (0.2, ("rewind", pick(servers), pick([1, 3, 1000]))),
         ]:
             if random.random() < chance:
@@ -183,6 +206,8 @@ BACK, SEND = ("go", 0, "orders", "skip"), ("send",)
 CASES = {
     "switch back": [AWAY, SEND, ("truncate", 0), BACK],
     "rename and roll back": [RENAME, SEND, ("rewind", 0, 1000)],
+    "rename and undo a repair": [RENAME, SEND, ("undo_repair", 1)],
+    "switch and undo a repair": [AWAY, SEND, ("undo_repair", 0)],
     "rename and truncate": [RENAME, ("truncate", 0)],
 }
 

@@ -301,7 +301,7 @@ def test_busy_queue_or_locked_file_exits_with_busy(
     q = open_queue()
     with q.consumer():
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
-    monkeypatch.setattr(rotating_file, "_LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr("mpqueue._sinks.checkpoint._LOCK_WAIT_S", 0.0)
     with rotating_file.RotatingFile(tmp_path / "out", "another queue", synced=False):
         assert _run(spool, tmp_path / "out") == exit_codes.BUSY
 

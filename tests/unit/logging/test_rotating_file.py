@@ -18,6 +18,7 @@ import pytest
 
 from disk import Disk, SimulatedCrash
 from mpqueue._sinks import rotating_file
+from mpqueue._sinks.checkpoint import SLOT
 from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue._util import descriptors
 
@@ -274,7 +275,7 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
     mark = disk.directory / "out.mark"
     left = bytearray(disk.flushed(mark))
     if torn is not None:
-        left[torn * rotating_file.SLOT + 20] ^= 1
+        left[torn * SLOT + 20] ^= 1
     mark.write_bytes(left)
     monkeypatch.setattr(rotating_file, "boot_id", lambda: "another")
     _open(path, synced=True).close()
@@ -289,7 +290,7 @@ def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> Non
         file.write([((1, 2), b"second\n")])
     mark = tmp_path / "out.mark"
     newest = bytearray(mark.read_bytes())
-    newest[rotating_file.SLOT * ((turn + 1) % 2) + 30] ^= 1
+    newest[SLOT * ((turn + 1) % 2) + 30] ^= 1
     mark.write_bytes(newest)
     with _open(path) as file:
         assert file.contains((1, 1)) and not file.contains((1, 2))
