@@ -77,6 +77,7 @@ class StorageWorld(World):
         self.broker = Tables(self)
         self.elsewhere: dict[tuple[int, str], set[bytes]] = {}  # What each destination may lack.
         self.questions = 0
+        self.moved = False  # Whether the last switch took a restored queue to another server.
 
     def lacking(self) -> set[bytes]:
         server = self.broker.server
@@ -95,10 +96,13 @@ class StorageWorld(World):
             except Killed:
                 self.state_file.write_bytes(self.at_kill)
                 acked = None
-            except SinkRefused:
+            except SinkRefused as error:
                 assert acked is None, "a choice did not resolve the refusal"
                 self.questions += 1
                 acked = answer
+                if acked == "skip" and "has no items from this queue" in str(error) and self.moved:
+                    # The operator starts over, even if the original of this queue used the server.
+                    self.elsewhere[self.broker.server, self.name] = set(self.accepted)
         self.lost += forwarder.lost
         assert len(self.lacking()) <= self.lost, "a loss was not counted"
 
@@ -114,6 +118,7 @@ class StorageWorld(World):
         if server != before[0] or before == after:
             self.broker.name += "x"
         self.broker.server, self.name = after
+        self.moved = server != before[0] and len(self.paths) > 1
         streams = self.broker.streams.items()
         used = [each for key, stream in streams if key[::2] == after for each in stream]
         if any(each.headers.get("truncated") for each in used):
