@@ -105,6 +105,13 @@ _MOVE = (
     b"UPDATE mpq_source SET epoch = %d, next_seq = %d "
     b"WHERE epoch = %d AND next_seq = %d AND queue = '%b' AND name = %b AND %b; NOTIFY %b, %b; "
 )
+# The minimum age excludes a session that a connection pooler is just handing to another client.
+_END_ABANDONED = (
+    "SELECT pg_blocking_pids(pid), pg_terminate_backend(pid) FROM pg_stat_activity "
+    "WHERE application_name = current_setting('application_name') AND application_name LIKE %s "
+    "AND usename = session_user AND datname = current_database() "
+    "AND xact_start < now() - make_interval(secs => %s)"
+)
 _CLAIM = (
     "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
@@ -258,16 +265,18 @@ class PostgresTables:
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted = bool(source.decrypted_from)
+        prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with self._errors(hidden=self._server_options):
             self._session = connect(
                 self._url,
                 self._options.timeout_s,
                 target_session_attrs=self._wanted,
-                application_name=f"mpqueue forward {source.name}",
+                application_name=f"{prefix} {source.name}",
                 **self._hosts.primary_first(),
             )
         self._watchdog = Watchdog(self._session.fileno(), self._options.timeout_s)
         with self._errors(), self._watchdog.limit():
+            self._end_abandoned_sessions(prefix)
             self._quoted = sql.Literal(source.name).as_bytes(self._session)
             database = Postgres(self._session)
             for table, columns in _TABLES.items():
@@ -284,6 +293,21 @@ class PostgresTables:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
+
+    def _end_abandoned_sessions(self, prefix: str) -> None:
+        """Terminate the transactions that earlier connections of this queue have left running.
+
+        The server does not notice a lost client while it waits for a lock or for COPY data. Such a
+        session would keep its lock on mpq_source, and each retry would leave another one behind.
+        """
+        with suppress(errors.ProgrammingError, errors.NotSupportedError):
+            values = [f"{prefix}%", self._options.timeout_s / 2]
+            for blockers, _ in self._session.execute(_END_ABANDONED, values):
+                if blockers:
+                    self._options.on_warning(
+                        f"{self.name}: the last request waited for a lock that server process "
+                        f"{blockers[0]} holds; look that process up in pg_stat_activity"
+                    )
 
     def _check_access(self) -> None:
         """Raise unless this user can write to mpq_message and count the written rows."""

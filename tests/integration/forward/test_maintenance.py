@@ -56,6 +56,23 @@ def test_a_disk_snapshot_does_not_ack_a_row_that_was_later_rejected(
     mpqueue.destroy(snapshot)
 
 
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_retries_end_only_their_own_abandoned_sessions(
+    broker: Postgres, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    forward_once(broker.url, "--create")
+    q.put(b"x")
+    with broker.client() as client, client.transaction():
+        client.execute("LOCK mpq_message IN SHARE MODE")
+        blocker = f"server process {client.info.backend_pid} holds"
+        retries = (forward_once(broker.url, "--timeout=300ms", code=74) for _ in range(20))
+        assert any(blocker in text for text in retries)
+        assert client.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount <= 1
+    forward_once(broker.url)
+    assert bodies(broker, q) == [b"x"]
+
+
 def test_nats_can_restart_after_the_final_check_has_seen_a_purge(
     open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
