@@ -15,6 +15,7 @@ puts the committed rows into the queue and then deletes them.
 from __future__ import annotations
 
 import json
+import math
 import re
 import time
 from collections.abc import Callable, Mapping
@@ -39,6 +40,7 @@ _TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", 
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
+_LOCKED_TIMEOUT_S = 300.0
 _WATCH_CHECK_S = 10.0
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
 _INCOMPLETE = {
@@ -62,6 +64,47 @@ _INCOMPLETE = {
     "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
     "= ANY (string_to_array(names, chr(10))) END",
 }
+
+# Each PostgreSQL change fires two triggers in succession, which communicate through settings. The
+# first formats the row with the writer's privileges, because to_json() can run user-defined casts.
+# Its SET clauses prevent the writer's settings from rounding or reformatting values. A trigger
+# without an argument was installed by an earlier version, and no second trigger follows it.
+_FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
+SET extra_float_digits = 3 SET bytea_output = hex AS $$
+DECLARE change text := CASE TG_OP
+  WHEN 'UPDATE' THEN json_build_object(
+    'op', 'update', 'table', TG_TABLE_NAME, 'row', to_json(NEW), 'old', to_json(OLD))
+  ELSE json_build_object('op', lower(TG_OP), 'table', TG_TABLE_NAME,
+    'row', CASE TG_OP WHEN 'DELETE' THEN to_json(OLD) ELSE to_json(NEW) END) END;
+BEGIN
+  IF TG_NARGS = 0 THEN
+    INSERT INTO {outbox} (body) VALUES (convert_to(change, 'UTF8'));
+    RETURN NULL;
+  END IF;
+  PERFORM pg_catalog.set_config('mpqueue.change', change, true);
+  BEGIN
+    PERFORM set_config('mpqueue.lastval', lastval()::text, true);
+  EXCEPTION WHEN object_not_in_prerequisite_state OR insufficient_privilege THEN
+    PERFORM set_config('mpqueue.lastval', '', true);
+  END;
+  RETURN NULL;
+END $$"""
+# The second inserts the row with its owner's privileges. It then restores lastval(), which returns
+# the session's value of the sequence that was advanced last, by means of a scratch sequence. The
+# final setval() leaves the session's value unchanged, and removes it from the shared sequence.
+_ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE change text := current_setting('mpqueue.change', true);
+  previous bigint := nullif(current_setting('mpqueue.lastval', true), '');
+BEGIN
+  IF change != '' THEN
+    INSERT INTO {outbox} (body) VALUES (convert_to(change, 'UTF8'));
+    PERFORM set_config('mpqueue.change', '', true);
+    PERFORM nextval('{scratch}'), setval('{scratch}', previous), setval('{scratch}', 0, false)
+      WHERE previous IS NOT NULL;
+  END IF;
+  RETURN NULL;
+END $$"""
 
 
 def _create(database: Database, table: str) -> str:
@@ -137,6 +180,8 @@ class Outbox:
         If you call this method while processing an item, commit before that item is acked.
         Otherwise, `with item:` and `task_done()` raise `UnsettledItem`.
 
+        Like any INSERT, this method changes the result of `last_insert_rowid()` or `lastval()`.
+
         Args:
             body: The bytes to store in the queue. No codec is applied.
             headers: The item's headers.
@@ -188,13 +233,15 @@ class Outbox:
 
     def _postgres_triggers(self, watched: str, prefix: str) -> list[str]:
         query = (
-            "SELECT format('%I.%I', nspname, relname), format('%I.%I', nspname, ?::text) "
-            "FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
-            "WHERE pg_class.oid = to_regclass(?)"
+            "SELECT relnamespace::regnamespace::text, relname, relowner::regrole::text, "
+            "current_setting('is_superuser') FROM pg_class WHERE oid = to_regclass(?)"
         )
-        name = self._name.rpartition(".")[2] + "_watch"
-        # Qualify the names, so that the trigger does not depend on the writer's search_path.
-        outbox, function = map(_database.text, self._database.read(query, [name, self._table])[0])
+        found = self._database.read(query, [self._table])[0]
+        schema, name, owner, superuser = map(_database.text, found)
+        # Qualify the names, so that the triggers do not depend on the writer's search_path.
+        outbox, function, add, scratch = (
+            f'{schema}."{name}{suffix}"' for suffix in ("", "_watch", "_watch_add", "_lastval")
+        )
         # Take a lock, because concurrent calls would overwrite each other's comment.
         self._database.run("SELECT pg_advisory_xact_lock(hashtext(?))", ["mpqueue " + function])
         tree = (
@@ -205,19 +252,21 @@ class Outbox:
         query = (
             f"{tree} SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM "
             "pg_trigger JOIN tree ON relid = tgrelid "
-            "WHERE tgfoid = to_regproc(?) AND tgparentid = 0"
+            "WHERE tgfoid IN (to_regproc(?), to_regproc(?)) AND tgparentid = 0"
         )
+        drops = self._database.read(query, [watched, function, add])
         statements = [
-            *(_database.text(row[0]) for row in self._database.read(query, [watched, function])),
-            f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
-            # The writer's session settings must not round or reformat values.
-            "SET extra_float_digits = 3 SET bytea_output = hex AS $$ "
-            f"BEGIN INSERT INTO {outbox} (body) VALUES (convert_to(CASE TG_OP "
-            "WHEN 'UPDATE' THEN json_build_object('op', 'update', 'table', TG_TABLE_NAME, "
-            "'row', to_json(NEW), 'old', to_json(OLD)) ELSE json_build_object("
-            "'op', lower(TG_OP), 'table', TG_TABLE_NAME, 'row', CASE TG_OP WHEN 'DELETE' THEN "
-            "to_json(OLD) ELSE to_json(NEW) END) END::text, 'UTF8')); RETURN NULL; END $$",
+            *(_database.text(row[0]) for row in drops),
+            f"CREATE SEQUENCE IF NOT EXISTS {scratch} MINVALUE {-(2**63)} CYCLE",
+            f"GRANT SELECT ON {scratch} TO PUBLIC",  # lastval() requires this privilege.
+            f"CREATE OR REPLACE FUNCTION {function}" + _FORMAT_CHANGE.format(outbox=outbox),
+            f"CREATE OR REPLACE FUNCTION {add}"
+            + _ADD_CHANGE.format(outbox=outbox, scratch=scratch.replace("'", "''")),
+            f"REVOKE ALL ON FUNCTION {add}() FROM PUBLIC",
         ]
+        if superuser == "on":  # A trigger on the outbox table must not run as a superuser.
+            statements.append(f"ALTER FUNCTION {add}() OWNER TO {owner}")
+            statements.append(f"ALTER SEQUENCE {scratch} OWNER TO {owner}")
         # Dropping a table drops its triggers, so record its name in the function's comment. The
         # relay needs no privilege to read it there.
         query = (
@@ -235,16 +284,18 @@ class Outbox:
         )
         for member, rows, truncation in self._database.read(query, [watched]):
             target = _database.text(member)
-            if rows:
-                statements.append(
-                    f'CREATE TRIGGER "{prefix}" AFTER INSERT OR UPDATE OR DELETE ON {target} '
-                    f"FOR EACH ROW EXECUTE FUNCTION {function}()"
-                )
-            if truncation:
-                statements.append(
-                    f'CREATE TRIGGER "truncate_{prefix}" AFTER TRUNCATE ON {target} '
-                    f"EXECUTE FUNCTION {function}()"
-                )
+            # Triggers fire in name order, and "$" sorts before letters, digits and "_".
+            for suffix, call in ("", f"{function}(paired)"), ("$", f"{add}()"):
+                if rows:
+                    statements.append(
+                        f'CREATE TRIGGER "{prefix[:62]}{suffix}" AFTER INSERT OR UPDATE OR DELETE '
+                        f"ON {target} FOR EACH ROW EXECUTE FUNCTION {call}"
+                    )
+                if truncation:
+                    statements.append(
+                        f'CREATE TRIGGER "truncate_{prefix[:53]}{suffix}" AFTER TRUNCATE '
+                        f"ON {target} EXECUTE FUNCTION {call}"
+                    )
         return statements
 
     def _sqlite_triggers(self, table: str, prefix: str) -> list[str]:
@@ -446,11 +497,12 @@ def _check(name: str, seconds: float) -> None:
 class Relay:
     """Move committed rows from an outbox table into a queue.
 
-    A table has at most one relay at a time. No database transaction is open during a put.
+    A table has at most one relay at a time. No database transaction is open during a put. Behind a
+    PostgreSQL pooler, each step instead holds the relay lock in a transaction of its own.
 
     Args:
         connection: A dedicated sqlite3 or synchronous psycopg 3 connection that is not in a
-            transaction. In PostgreSQL, its session holds the relay lock.
+            transaction.
         queue: The destination. If it has a codec, it must be opened with `raw=True`.
         table: The outbox table, which is created if necessary.
         batch: The maximum number of rows to put before deleting them.
@@ -525,8 +577,8 @@ class Relay:
             timeout: Seconds to wait for free space for each row.
 
         Returns:
-            The number of rows that were deleted or refused. 0 means that no row was pending, or
-            that the first put timed out.
+            The number of rows that were deleted or refused. 0 means that no row was pending, that
+            the first put timed out, or that another relay has the lock (only behind a pooler).
 
         Raises:
             ValueError: `timeout` is negative.
@@ -538,6 +590,11 @@ class Relay:
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
         self._check_triggers()
+        self._blocked = None
+        with self._database.relay_step(self._table) as has_lock:
+            return self._relay_batch(timeout) if has_lock else 0
+
+    def _relay_batch(self, timeout: float) -> int:
         rows = self._database.read(
             f"SELECT id, key, body, headers FROM {self._table} WHERE refused IS NULL "
             "ORDER BY id LIMIT ?",
@@ -545,7 +602,6 @@ class Relay:
         )
         done: dict[str, int] = {}
         refused: list[tuple[str, int]] = []
-        self._blocked = None
         try:
             for number, stored, body, headers in rows:
                 key = _database.text(stored)
@@ -565,8 +621,15 @@ class Relay:
                     refused.append((f"{type(error).__name__}: {error}", number))
                 else:
                     done[key] = number
-        finally:
-            self._finish(done, refused)
+        except BaseException:
+            try:
+                self._finish(done, refused)
+            except Exception as error:
+                # run() retries after a lock timeout, so that must not replace the first exception.
+                if not _database.is_locked(error):
+                    raise
+            raise
+        self._finish(done, refused)
         return len(done) + len(refused)
 
     def _check_triggers(self) -> None:
@@ -634,6 +697,9 @@ class Relay:
     ) -> None:
         """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
+        If another transaction locks the database, log a warning and retry. The database's error is
+        raised after `stall_timeout`, or by default after 300 seconds and only with `until_empty`.
+
         Args:
             interval: Seconds to sleep after a step that made no progress.
             until_empty: Return when no rows are pending.
@@ -649,9 +715,23 @@ class Relay:
         _check("interval", interval)
         _check("stall_timeout", stall_timeout or 0)
         stall = Stall(self._queue, stall_timeout)
+        lock_timeout = _LOCKED_TIMEOUT_S if until_empty else math.inf
+        lock_timeout = lock_timeout if stall_timeout is None else stall_timeout
+        locked_since = None
         while True:
-            done = self.step()
-            if stop() or (until_empty and not done and not self.pending()):
+            started = time.monotonic()
+            try:
+                done = self.step()
+                finished, locked_since = until_empty and not done and not self.pending(), None
+            except Exception as failure:
+                waited = time.monotonic() - (locked_since or started)
+                if not _database.is_locked(failure) or waited >= lock_timeout:
+                    raise
+                if locked_since is None:
+                    locked_since = started
+                    log.warn("outbox %s: waiting for another transaction: %s", self._table, failure)
+                done, finished, self._blocked = 0, False, None
+            if stop() or finished:
                 return
             if done or (error := self._blocked) is None:
                 stall = Stall(self._queue, stall_timeout)

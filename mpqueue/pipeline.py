@@ -128,7 +128,8 @@ def put(
         TypeError: The destination is not a `Queue`.
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
             item's stored body and the destination has a different codec or could not decrypt it.
-            Also raised if this delivery of `item` has already put the same `part` into `queue`.
+            Also raised if this delivery of `item` has already put the same `part` into `queue`,
+            or inside `Inbox.once(item)` unless the output is an exact copy of the item.
         MpqueueError: The put or the flush failed.
 
     Example:
@@ -168,6 +169,14 @@ def put(
         stored = codec.encrypt(plain)
     else:
         stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))
+    # An exact copy of the item cannot contain data from the inbox's transaction.
+    if item._ack_refused and (stored != item.body or carried != item.headers):
+        raise ValueError(
+            f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
+            "rollback would not undo the put, and the retry's output would be discarded as a "
+            "duplicate. Use Outbox.add(), or enclose the block in `with item:` and put the output "
+            "after the block, whether or not the item is fresh"
+        )
     headers = _with_identity(key, stored, carried)
     _, ticket = queue._claim(stored, headers, math.inf if timeout is None else timeout)
     if ticket is not None:
@@ -214,7 +223,7 @@ def forward(
         TypeError: The destination is not a `Queue`.
         ValueError: The destination is encrypted and was opened with `raw=True`, or `body` is the
             item's stored body and the destination has a different codec or could not decrypt it.
-            Nothing was put or acked.
+            Also raised inside `Inbox.once(item)`, as for `put()`. Nothing was put or acked.
         StaleItem: The item is already settled. Nothing was put.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
 

@@ -6,12 +6,14 @@ closes the connection or changes its behavior.
 I1  `transaction()` commits only the transaction that it began. It verifies this with a savepoint,
     which a commit or rollback inside the block would remove.
 I2  Rows are read as tuples, regardless of the connection's row factory or cursor factory.
+I3  No PostgreSQL statement is prepared, because a pooler may run the next one in another session.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import os
 import re
 import sqlite3
@@ -35,6 +37,7 @@ _SYNCHRONOUS = ("off", "normal", "full", "extra")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
+_RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
 _MARK = "default_transaction_read_only"
 # For each PostgreSQL connection, an object that stands for the last transaction that set _MARK.
 _marked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
@@ -121,6 +124,9 @@ class Database(Protocol):
         Return a function that releases the lock, or None if the lock is already held.
         """
 
+    def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
+        """Yield whether the relay has its lock, which lasts until the block commits or ends."""
+
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings and a description of their weakness ("" if none)."""
 
@@ -169,6 +175,71 @@ def text(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
+def is_locked(error: Exception) -> bool:
+    """Return whether a statement timed out while it waited for another transaction's lock."""
+    busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
+    return busy or getattr(error, "sqlstate", None) == "55P03"  # lock_not_available
+
+
+def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Connection | None]:
+    """Refer to a connection without keeping it, and therefore its write lock, alive.
+
+    A connection does not support weak references, but its statement cache does. The cache is an
+    lru_cache that wraps the connection and has the same lifetime.
+    """
+    caches = weakref.WeakSet(
+        part
+        for part in gc.get_referents(connection)
+        if getattr(part, "__wrapped__", None) is connection
+    )
+    return lambda: next((cache.__wrapped__ for cache in caches), None)
+
+
+def _has_written(connection: sqlite3.Connection) -> bool:
+    """Return whether the open transaction has written to any attached database.
+
+    Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
+    each database and abort it after one step. That step reports SQLITE_BUSY if the database has
+    a write transaction.
+    """
+
+    def stop(status: int, _remaining: int, _total: int) -> None:
+        raise StopIteration(status)
+
+    for row in sqlite3.Cursor(connection).execute("PRAGMA database_list").fetchall():
+        name = text(row[1])
+        try:
+            with contextlib.closing(sqlite3.connect(":memory:")) as target:
+                connection.backup(target, pages=1, progress=stop, name=name)
+        except StopIteration as step:
+            if step.value == sqlite3.SQLITE_BUSY:
+                # SQLITE_BUSY can also mean that another connection holds a lock. In that case,
+                # this query raises an error.
+                sqlite3.Cursor(connection).execute(
+                    f"PRAGMA {identifier(name)}.schema_version"
+                ).close()
+                return True
+    return False
+
+
+def _is_private(
+    connection: sqlite3.Connection, file: str, table: str, row_id: int, key: object
+) -> bool:
+    """Return whether an outbox row is visible to this connection, but not to a new one."""
+    query = f"SELECT 1 FROM {table} WHERE id = ? AND hex(key) = ?", (row_id, text(key))
+    try:
+        if not connection.in_transaction:
+            return False
+        uri = f"{Path(file).as_uri()}?mode=ro"
+        with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
+            # A transaction that has only read may still see a row that the relay has deleted.
+            if other.execute(*query).fetchall() or not _has_written(connection):
+                return False
+        return bool(sqlite3.Cursor(connection).execute(*query).fetchall())
+    except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
+        return False
+
+
 class Sqlite:
     """The adapter for sqlite3, with any `isolation_level` or `autocommit` setting.
 
@@ -210,30 +281,6 @@ class Sqlite:
         """Whether sqlite3 begins a transaction after each commit (autocommit=False, 3.12+)."""
         return getattr(self._connection, "autocommit", None) is False
 
-    def _has_written(self) -> bool:
-        """Return whether the open transaction has written to any attached database.
-
-        Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
-        each database and abort it after one step. That step reports SQLITE_BUSY if the database has
-        a write transaction.
-        """
-
-        def stop(status: int, _remaining: int, _total: int) -> None:
-            raise StopIteration(status)
-
-        for row in sqlite3.Cursor(self._connection).execute("PRAGMA database_list").fetchall():
-            name = text(row[1])
-            try:
-                with contextlib.closing(sqlite3.connect(":memory:")) as target:
-                    self._connection.backup(target, pages=1, progress=stop, name=name)
-            except StopIteration as step:
-                if step.value == sqlite3.SQLITE_BUSY:
-                    # SQLITE_BUSY can also mean that another connection holds a lock. In that case,
-                    # this query raises an error.
-                    self.run(f"PRAGMA {identifier(name)}.schema_version")
-                    return True
-        return False
-
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Run a transaction. BEGIN IMMEDIATE takes the write lock first to avoid deadlocks."""
@@ -267,7 +314,7 @@ class Sqlite:
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
         self._require_same_file()
-        if self._has_written() if self._always_open else self._connection.in_transaction:
+        if _has_written(self._connection) if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -286,25 +333,13 @@ class Sqlite:
         """Track the row by its visibility, because SQLite has no transaction IDs."""
         query = f"SELECT id, hex(key) FROM {table} WHERE id = last_insert_rowid()"
         rows = sqlite3.Cursor(self._connection).execute(query).fetchall()
-        # A connection does not support weak references, so refer to this adapter. The cycle keeps
-        # the adapter of a temporary Outbox alive until the next garbage collection.
-        self._cycle, adapter = self, weakref.ref(self)
-        return lambda: bool(rows and (alive := adapter()) and alive._is_private(table, *rows[0]))
-
-    def _is_private(self, table: str, row_id: int, key: object) -> bool:
-        """Return whether an outbox row is visible to this connection, but not to a new one."""
-        query = f"SELECT 1 FROM {table} WHERE id = ? AND hex(key) = ?", (row_id, text(key))
-        try:
-            if not (self._opened and self._connection.in_transaction):
-                return False
-            uri = f"{Path(self._opened[0]).as_uri()}?mode=ro"
-            with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
-                # A transaction that has only read may still see a row that the relay has deleted.
-                if other.execute(*query).fetchall() or not self._has_written():
-                    return False
-            return bool(sqlite3.Cursor(self._connection).execute(*query).fetchall())
-        except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
-            return False
+        reference, opened = _weak_reference(self._connection), self._opened
+        return lambda: bool(
+            rows
+            and opened
+            and (alive := reference())
+            and _is_private(alive, opened[0], table, *rows[0])
+        )
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""
@@ -323,7 +358,7 @@ class Sqlite:
             return cursor.execute(sql, arguments).fetchall()
         finally:
             cursor.close()
-            if self._always_open and not self._inside and not self._has_written():
+            if self._always_open and not self._inside and not _has_written(self._connection):
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
 
@@ -366,6 +401,10 @@ class Sqlite:
             return None
         return descriptor.close
 
+    def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
+        """Implement `Database.relay_step`."""
+        return contextlib.nullcontext(True)
+
     def settings(self) -> tuple[dict[str, str], str]:
         """Implement `Database.settings`."""
         journal = text(self.read("PRAGMA main.journal_mode")[0][0])
@@ -404,6 +443,8 @@ class Postgres:
 
         self._connection = connection
         self._psycopg = psycopg
+        self._pooled = False
+        self._in_step = False  # relay_step() has begun the transaction that transaction() commits.
 
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
@@ -423,9 +464,10 @@ class Postgres:
     @contextlib.contextmanager
     def transaction(self, before_commit: Callable[[], None] = lambda: None) -> Iterator[None]:
         """Implement `Database.transaction`."""
-        self.require_idle()
+        if not self._in_step:
+            self.require_idle()
         try:
-            if self._connection.autocommit:
+            if self._connection.autocommit and not self._in_step:
                 self.run("BEGIN")
             self.run(f"SAVEPOINT {_SAVEPOINT}")
             yield
@@ -456,11 +498,20 @@ class Postgres:
         """
         with self._connection.lock:
             unmarked = self._connection.info.parameter_status(_MARK) == "off"
+            pipelined = bool(self._connection.info.pipeline_status)
+        status = self._psycopg.pq.TransactionStatus
         if unmarked:
             _marked[self._connection] = object()
+            if pipelined:  # The transaction status is unknown while results are pending.
+                self._cursor().execute("SELECT 1", prepare=False).fetchall()
+            explicit = self._connection.info.transaction_status == status.INTRANS
             self.run(f"SET LOCAL {_MARK} = on")
+            # The server reports the setting only at a synchronization point, which a nested
+            # pipeline sends. That would commit an implicit transaction, so it is not tracked.
+            if pipelined and explicit:
+                with self._connection.pipeline():
+                    pass
         reference, transaction = weakref.ref(self._connection), _marked.get(self._connection)
-        in_transaction = self._psycopg.pq.TransactionStatus.INTRANS
 
         def is_open() -> bool:
             connection = reference()
@@ -469,7 +520,7 @@ class Postgres:
             try:
                 return (
                     _marked[connection] is transaction
-                    and connection.info.transaction_status == in_transaction
+                    and connection.info.transaction_status in (status.INTRANS, status.ACTIVE)
                     and connection.info.parameter_status(_MARK) == "on"
                 )
             finally:
@@ -480,21 +531,24 @@ class Postgres:
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Implement `Database.run`."""
         with self._cursor() as cursor:
-            return cursor.execute(_formatted(sql), arguments).rowcount
+            return cursor.execute(_formatted(sql), arguments, prepare=False).rowcount
 
     def run_many(self, sql: str, arguments: Iterable[Sequence[object]]) -> None:
         """Implement `Database.run_many`."""
-        with self._cursor() as cursor:
+        # The executemany() method of other cursors always prepares the statement (I3).
+        with self._psycopg.ClientCursor(self._connection) as cursor:
             cursor.executemany(_formatted(sql), arguments)
 
     def read(self, sql: str, arguments: Sequence[object] = ()) -> list[tuple[Any, ...]]:
         """Implement `Database.read`."""
         began = self._connection.info.transaction_status
-        with self._cursor() as cursor:
-            rows = cursor.execute(_formatted(sql), arguments).fetchall()
-        if began == self._psycopg.pq.TransactionStatus.IDLE:
-            self._connection.rollback()
-        return rows
+        try:
+            with self._cursor() as cursor:
+                return cursor.execute(_formatted(sql), arguments, prepare=False).fetchall()
+        finally:
+            if began == self._psycopg.pq.TransactionStatus.IDLE:
+                with contextlib.suppress(self._psycopg.Error):
+                    self._connection.rollback()
 
     def table(self, name: str) -> str:
         """Quote a table name. A name without a schema is resolved through the search_path."""
@@ -527,17 +581,43 @@ class Postgres:
         return name
 
     def try_relay_lock(self, table: str) -> Callable[[], object] | None:
-        """Take a session-level advisory lock."""
-        arguments = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
+        """Take an advisory lock for the session or, behind a pooler, only check that it is free.
+
+        A pooler's session outlives the relay and serves other clients, so it must not keep a lock.
+        """
+        # A pooler reports a process ID of its own, because it has to route cancel requests.
+        pid = self.read("SELECT pg_backend_pid()")[0][0]
+        self._pooled = pid != self._connection.info.backend_pid
         name = [self.table(table)]
-        if not self.read(f"SELECT pg_try_advisory_lock{arguments}", name)[0][0]:
+        if self._pooled:
+            free = self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", name)[0][0]
+            return (lambda: None) if free else None
+        if not self.read(f"SELECT pg_try_advisory_lock{_RELAY_LOCK}", name)[0][0]:
             return None
 
         def release() -> None:
             with contextlib.suppress(self._psycopg.Error):  # A lost session holds no locks.
-                self.read(f"SELECT pg_advisory_unlock{arguments}", name)
+                self.read(f"SELECT pg_advisory_unlock{_RELAY_LOCK}", name)
 
         return release
+
+    @contextlib.contextmanager
+    def relay_step(self, table: str) -> Iterator[bool]:
+        """Behind a pooler, begin a transaction and take the relay lock for its duration."""
+        if not self._pooled:
+            yield True
+            return
+        try:
+            self._in_step = True
+            if self._connection.autocommit:
+                self.run("BEGIN")
+            # The rows must be read from a snapshot that is newer than the lock.
+            self.run("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            yield self.read(f"SELECT pg_try_advisory_xact_lock{_RELAY_LOCK}", [table])[0][0]
+        finally:
+            self._in_step = False
+            with contextlib.suppress(self._psycopg.Error):
+                self._connection.rollback()
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Implement `Database.settings`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -79,9 +80,30 @@ def test_the_transaction_of_an_inbox_is_exempt(backend: Backend, consumer: Any) 
 
 def test_a_temporary_outbox_is_checked(backend: Backend, consumer: Any) -> None:
     connection = backend.connect()
-    gc.disable()
-    try:
-        with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve():
-            Outbox(connection).add(b"result")
-    finally:
-        gc.enable()
+    with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve():
+        Outbox(connection).add(b"result")
+        gc.collect()
+
+
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
+def test_a_dropped_connection_releases_its_write_lock(sqlite: Backend) -> None:
+    Outbox(sqlite3.connect(sqlite.place)).add(b"result")
+    gc.collect()
+    sqlite.admin.execute("BEGIN IMMEDIATE")
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_pipeline_mode_is_checked(postgres: Backend, consumer: Any, autocommit: bool) -> None:
+    box = Outbox(connection := postgres.connect(autocommit=autocommit))
+    with connection.pipeline():
+        with connection.transaction():
+            for _ in range(2):
+                with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve(0):
+                    box.add(b"result")
+        with consumer.reserve(0):
+            with connection.transaction():
+                box.add(b"result")
+            connection.execute("INSERT INTO effects VALUES (1)")
+        for _ in range(2):  # With autocommit, these must not commit the implicit transaction.
+            box.add(b"uncommitted")
+        assert (len(consumer.queue), postgres.count("mpqueue_outbox")) == (0, 3)

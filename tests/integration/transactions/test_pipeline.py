@@ -54,7 +54,7 @@ def test_forward_leaves_the_ack_to_a_block(tmp_path: Path, block: str, fails: bo
             suppress(ConnectionError),
             Inbox(db, consumer).once(item) if block == "inbox" else item,
         ):
-            pipeline.forward(item, out, b"bill")
+            pipeline.forward(item, out, item.body if block == "inbox" else b"bill")
             if fails:
                 raise ConnectionError
         with pytest.raises(mpqueue.StaleItem, match="nothing was put"):
@@ -207,6 +207,18 @@ def test_steps_that_share_an_inbox_table_each_apply_their_effect(
             assert fresh
             connection.execute("INSERT INTO effects VALUES (2)")
     assert sqlite.effects() == [1, 2]
+
+
+def test_an_output_is_refused_until_the_inbox_commits(pair: Pair, sqlite: Backend) -> None:
+    a, b = pair
+    a.queue.put(b"order")
+    with _one(a) as item:
+        with Inbox(sqlite.connect(), a).once(item):
+            for body, headers in (b"row 1", None), (item.body, {"row": "1"}):
+                with pytest.raises(ValueError, match="rollback"):
+                    pipeline.forward(item, b.queue, body, headers=headers)
+        pipeline.forward(item, b.queue, b"row 1")
+    assert (len(a.queue), len(b.queue)) == (0, 1)
 
 
 def test_objects_are_forwarded_by_value(pair: Pair, tmp_path: Path) -> None:

@@ -1,0 +1,120 @@
+"""The outbox and the inbox coexist with other transactions, other roles and poolers."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from conftest import OpenQueue
+from databases import Backend
+from mpqueue.inbox import Inbox
+from mpqueue.outbox import Outbox, Relay
+
+
+def test_a_relay_waits_for_a_long_transaction(backend: Backend, open_queue: OpenQueue) -> None:
+    box, q, own = Outbox(writer := backend.connect()), open_queue(), backend.connect()
+    own.execute("PRAGMA busy_timeout = 0" if backend.kind == "sqlite" else "SET lock_timeout = 1")
+    own.commit()
+    box.add(b"1")
+    writer.commit()
+    with Relay(own, q) as relay:
+        box.add(b"2")
+        if backend.kind == "postgres":
+            writer.execute("LOCK mpqueue_outbox")
+        with pytest.raises(own.OperationalError, match="lock"):
+            relay.run(stall_timeout=0)
+        relay.run(until_empty=True, stop=writer.commit)
+    assert (len(q), backend.count("mpqueue_outbox")) == (2, 0)
+
+
+def test_a_lock_timeout_does_not_hide_ctrl_c(
+    sqlite: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(body: bytes) -> None:
+        if body == b"2":
+            box.add(b"3")
+            raise KeyboardInterrupt
+
+    box, own = Outbox(sqlite.admin), sqlite.connect()
+    own.execute("PRAGMA busy_timeout = 0")
+    with sqlite.admin:
+        box.add(b"1")
+        box.add(b"2")
+    with Relay(own, open_queue()) as relay, pytest.raises(KeyboardInterrupt):
+        monkeypatch.setattr(relay, "_validate", interrupt)
+        relay.run(stop=lambda: True)
+
+
+def test_no_statement_is_prepared(postgres: Backend, open_queue: OpenQueue) -> None:
+    box, q = Outbox(connection := postgres.connect()), open_queue()
+    q.put_many([b"job"] * 7)
+    with q.consumer() as consumer, Inbox(connection, consumer) as inbox:
+        for item in consumer.drain():
+            with inbox.once(item):
+                box.add(b"result")
+    assert not connection.execute("SELECT name FROM pg_prepared_statements").fetchall()
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_a_pooled_relay_holds_its_lock_only_during_a_step(
+    postgres: Backend, open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, autocommit: bool
+) -> None:
+    monkeypatch.setattr("psycopg.ConnectionInfo.backend_pid", 0)
+    Outbox(postgres.admin).add(b"1")
+    postgres.admin.commit()
+    q, steps = open_queue(), []
+    first, second = (Relay(postgres.connect(autocommit=autocommit), q) for _ in range(2))
+    monkeypatch.setattr(first, "_validate", lambda _: steps.append(second.step()))
+    assert (first.step(), steps, second.step(), len(q)) == (1, [0], 0, 1)
+    assert postgres.count("pg_locks WHERE locktype = 'advisory'") == 0
+
+
+def _become_writer(connection: Any) -> None:
+    """Switch to a role that may only write to `orders`. A rollback removes the role."""
+    schema = connection.execute("SELECT current_schema()").fetchone()[0]
+    connection.execute(
+        f"CREATE ROLE writer; GRANT USAGE ON SCHEMA {schema} TO writer; "
+        "GRANT ALL ON orders, orders_id_seq TO writer; SET ROLE writer"
+    )
+
+
+@pytest.mark.parametrize("other_role", [False, True])
+def test_watch_preserves_lastval(postgres: Backend, other_role: bool) -> None:
+    (connection := postgres.admin).execute("CREATE TABLE orders (id serial)")
+    connection.execute("ALTER SEQUENCE orders_id_seq RESTART 100")
+    connection.commit()
+    Outbox(connection).watch("orders")
+    if other_role:
+        _become_writer(connection)
+    connection.execute("INSERT INTO orders VALUES (DEFAULT), (DEFAULT); TRUNCATE orders")
+    assert connection.execute("SELECT lastval()").fetchone() == (101,)
+    connection.execute("RESET ROLE")
+    assert postgres.count("mpqueue_outbox") == 3
+
+
+def test_a_writer_needs_and_gains_no_privileges(postgres: Backend) -> None:
+    (connection := postgres.admin).execute(
+        "CREATE TYPE spy AS ENUM ('a'); CREATE TABLE orders (id serial, who spy); "
+        "CREATE FUNCTION who(spy) RETURNS json LANGUAGE sql AS 'SELECT to_json(current_user)'; "
+        "CREATE CAST (spy AS json) WITH FUNCTION who"
+    )
+    connection.commit()
+    Outbox(connection).watch("orders")
+    _become_writer(connection)
+    query = "SELECT has_function_privilege('mpqueue_outbox_watch_add()', 'EXECUTE')"
+    connection.execute("INSERT INTO orders VALUES (1, 'a')")
+    assert connection.execute(query).fetchone() == (False,)
+    connection.execute("RESET ROLE")
+    [(body,)] = connection.execute("SELECT body FROM mpqueue_outbox")
+    assert json.loads(body)["row"] == {"id": 1, "who": "writer"}
+
+
+def test_a_trigger_of_an_earlier_version_still_captures_changes(postgres: Backend) -> None:
+    Outbox(postgres.admin).watch("effects")
+    postgres.admin.execute(
+        "CREATE TABLE orders (id int); CREATE TRIGGER earlier AFTER INSERT ON orders FOR EACH ROW "
+        "EXECUTE FUNCTION mpqueue_outbox_watch(); INSERT INTO orders VALUES (1)"
+    )
+    assert postgres.count("mpqueue_outbox") == 1
