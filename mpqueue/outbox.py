@@ -676,8 +676,8 @@ class Relay:
             return
         self._queue.flush()
         with self._database.transaction():
-            sql = f"DELETE FROM {self._table} WHERE id = ?"
-            self._database.run_many(sql, [(number,) for number in done.values()])
+            if numbers := ", ".join(f"{number:d}" for number in done.values()):
+                self._database.run(f"DELETE FROM {self._table} WHERE id IN ({numbers})")
             sql = f"UPDATE {self._table} SET refused = ? WHERE id = ?"
             self._database.run_many(sql, refused)
         self._put.difference_update(done)

@@ -195,7 +195,7 @@ def _weak_reference(connection: sqlite3.Connection) -> Callable[[], sqlite3.Conn
     return lambda: next((cache.__wrapped__ for cache in caches), None)
 
 
-def _has_written(connection: sqlite3.Connection) -> bool:
+def has_written(connection: sqlite3.Connection) -> bool:
     """Return whether the open transaction has written to any attached database.
 
     Python's sqlite3 does not expose sqlite3_txn_state(). As a substitute, start a backup of
@@ -233,7 +233,7 @@ def _is_private(
         uri = f"{Path(file).as_uri()}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
             # A transaction that has only read may still see a row that the relay has deleted.
-            if other.execute(*query).fetchall() or not _has_written(connection):
+            if other.execute(*query).fetchall() or not has_written(connection):
                 return False
         return bool(sqlite3.Cursor(connection).execute(*query).fetchall())
     except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
@@ -314,7 +314,7 @@ class Sqlite:
     def require_idle(self) -> None:
         """Implement `Database.require_idle`."""
         self._require_same_file()
-        if _has_written(self._connection) if self._always_open else self._connection.in_transaction:
+        if has_written(self._connection) if self._always_open else self._connection.in_transaction:
             raise TransactionError(
                 "the connection is already in a transaction; commit it or roll it back first"
             )
@@ -358,7 +358,7 @@ class Sqlite:
             return cursor.execute(sql, arguments).fetchall()
         finally:
             cursor.close()
-            if self._always_open and not self._inside and not _has_written(self._connection):
+            if self._always_open and not self._inside and not has_written(self._connection):
                 # End the read transaction, so that the next query sees newer commits.
                 self._connection.commit()
 

@@ -10,7 +10,7 @@ from django import db
 from django.db.transaction import TransactionManagementError
 from django.utils import timezone, translation
 
-from mpqueue._sinks.database import Sqlite
+from mpqueue._sinks.database import has_written
 
 _IDLE, _IN_TRANSACTION, _IN_ERROR = 0, 2, 3  # These are transaction states of libpq.
 
@@ -70,7 +70,7 @@ def _has_changes(connection: Any) -> bool:
     raw = connection.connection
     if connection.vendor == "sqlite":
         with contextlib.suppress(connection.Database.ProgrammingError):  # The task closed it.
-            return bool(raw.in_transaction) and Sqlite(raw)._has_written()
+            return bool(raw.in_transaction) and has_written(raw)
         return False
     if connection.vendor != "postgresql":
         return bool(connection.in_atomic_block)
