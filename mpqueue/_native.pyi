@@ -396,6 +396,8 @@ class Consumer(Generic[_T]):
 class Item(Generic[_T_co]):
     _on_drop: Callable[[int], bool]
     _blocks: int
+    @property
+    def _puts_started(self) -> int: ...
     _ack_refused: bool
     _outputs: set[str]
     @property

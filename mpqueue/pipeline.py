@@ -23,7 +23,7 @@ from typing import Any
 from mpqueue import _native
 from mpqueue._core.consumer import Item
 from mpqueue._core.queue import Queue
-from mpqueue._util import log
+from mpqueue._util import log, uncommitted
 from mpqueue.codecs.encrypted import _Bound
 from mpqueue.exceptions import StaleItem
 
@@ -225,6 +225,8 @@ def forward(
             item's stored body and the destination has a different codec or could not decrypt it.
             Also raised inside `Inbox.once(item)`, as for `put()`. Nothing was put or acked.
         StaleItem: The item is already settled. Nothing was put.
+        UnsettledItem: A put that the caller started after it first read the item is unfinished,
+            such as one in an uncommitted `Batch`. Nothing was put or acked.
         MpqueueError: The put, the flush or the ack failed. The item stays in its queue.
 
     Example:
@@ -238,6 +240,8 @@ def forward(
             f"cannot forward item {item.id}, because it is no longer in flight; nothing was put. "
             "To forward an item to several queues, make all of the calls inside `with item:`"
         )
+    if not item._blocks:
+        uncommitted.refuse_uncommitted(item._puts_started)
     put(item, queue, body, part="", headers=headers, timeout=timeout)
     if not item._blocks:
         item.ack()

@@ -595,6 +595,7 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         try:
             try:
                 if held is not None:
+                    self._retry_dead_letters()
                     held._report_losses()
             finally:
                 super().close()

@@ -12,16 +12,11 @@ from __future__ import annotations
 import functools
 import os
 import threading
-import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from contextvars import ContextVar
+from typing import Any
 
 from mpqueue._util import log
-from mpqueue._util.call_stack import calling_task, running_loop
-
-R = TypeVar("R")
-Caller = tuple[int, object]
-"""The ID of a thread, and a weak reference to an asyncio task or None."""
 
 ADVICE = "Retry the item with item.nack(delay=...), or put it with a different key"
 """The end of the message of a refused retry, here and in put_retry.c."""
@@ -35,47 +30,41 @@ class _PerThread(threading.local):
     # queue that the item belongs to.
     key: tuple[bytes | None, str] = (None, "")
     attempts = 0  # The attempt count of that item.
-    # The thread and task that started the put which this thread is running in `call_as()`.
-    caller: Caller | None = None
 
 
 this_thread = _PerThread()
+# The token of the latest record_read() call. New tasks and asyncio.to_thread() inherit it.
+_current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
+# For each queue UUID, the highest seq of an item with a key that this process has read.
+_highest_read: dict[bytes | str, int] = {}
 job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E731
 """Return the ID of the item whose job this process is running. A pool's worker replaces this."""
 
 
-def is_job(uuid: bytes, seq: int) -> bool:
-    """Return whether this process is running the job of the item that was put as `seq`."""
-    return job_id().split(":")[::2] == [uuid.hex(), str(seq)]
+def record_read(uuid: bytes | str, seq: int) -> object:
+    """Make an item with a key the current item of this context, and return a token for it."""
+    if seq > _highest_read.get(uuid, 0):
+        _highest_read[uuid] = seq
+    _current.set(token := object())
+    return token
 
 
-def caller() -> Caller:
-    """Return the thread and the task on whose behalf the current put is running."""
-    if this_thread.caller is not None:
-        return this_thread.caller
-    task = calling_task()
-    return threading.get_ident(), None if task is None else weakref.ref(task)
+def is_current(token: object) -> bool:
+    """Return whether `token` identifies the current item of this context."""
+    return token is _current.get()
 
 
-def call_as(origin: Caller, put: Callable[..., R], *args: Any) -> R:
-    """Call `put` for another thread. During the call, `caller()` returns `origin`.
+def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, token: object) -> bool:
+    """Return whether a duplicate of the item `seq` must be refused. Warn if it may be a retry.
 
-    `origin` is the value that `caller()` returned in that other thread.
+    `token` is the result of `record_read()` if that item is in flight, and otherwise None.
     """
-    this_thread.caller = origin
-    try:
-        return put(*args)
-    finally:
-        this_thread.caller = None
-
-
-def owner() -> object:
-    """Return the task or thread that counts as processing an item that is read now.
-
-    If an event loop is running, this is a weak reference to the current task, or None in a loop
-    callback. Otherwise it is the ID of the thread.
-    """
-    return caller()[1] if running_loop() else threading.get_ident()
+    is_job = isinstance(uuid, bytes) and job_id().split(":")[::2] == [uuid.hex(), str(seq)]
+    if delayed and (is_job or is_current(token)):
+        return True
+    if is_job or token or (delayed and seq <= _highest_read.get(uuid, 0)):
+        warn_same_key(path)
+    return False
 
 
 def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
@@ -88,9 +77,9 @@ def check_put(queue: Any, body: Any, headers: Mapping[str, str]) -> None:
 def warn_same_key(path: str) -> None:
     """Report a discarded put that may be a retry. The cache limits this to once per queue."""
     log.warn(
-        "%s: a put was discarded as a duplicate, because it has the deduplication key of the item "
-        "being processed. If it was meant to retry the item, that retry will not happen; nack the "
-        "item or use a different key. Further such puts are not reported",
+        "%s: a put was discarded as a duplicate of an item that was already delivered. If it was "
+        "meant to retry the item, that retry will not happen; nack the item or use a different "
+        "key. Further such puts are not reported",
         path,
     )
 

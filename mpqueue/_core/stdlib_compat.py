@@ -319,7 +319,12 @@ class StdlibMixin(Generic[T]):
             pause = min(pause * 2, _JOIN_POLL_SECONDS)
         if not self.closed:
             self._check_exists()
+            self._retry_dead_letters()
         return True
+
+    def _retry_dead_letters(self) -> None:
+        if tasks := self._tasks.get(getpid()):
+            tasks.retry_dead_letters()
 
     def join_thread(self) -> None:
         """Do nothing. This method exists for compatibility with `multiprocessing.Queue`."""

@@ -78,6 +78,9 @@ _INTERRUPTED_ADVICE = (
     "task_done() does not ack during sys.exit(), Ctrl-C or a cancellation, because the work may be "
     "unfinished. To stop at a sentinel, use break or return"
 )
+_FAILED_ADVICE = (
+    "Failed items could not be dead-lettered. Check the free space and the permissions of the queue"
+)
 
 _instances: WeakSet[Tasks] = WeakSet()
 
@@ -88,6 +91,7 @@ def warn_at_exit() -> None:
     uncaught = getattr(sys, "last_value", None)
     for tasks in list(_instances):
         tasks.ended_by_ctrl_c = isinstance(uncaught, KeyboardInterrupt)
+        tasks.retry_dead_letters()
         tasks.warn_unacked()
 
 
@@ -139,6 +143,9 @@ class Tasks(FastTasks):
         self._this_thread = _PerThread()
         # Items whose work may have been interrupted, by seq. They stay in flight and are not acked.
         self._interrupted: dict[int, Any] = {}
+        # The items in `_interrupted` that could not be dead-lettered yet, and their reasons.
+        self._failed: dict[Any, str] = {}
+        self._retry_failed_at = 0.0
         # The threads that are presumably working on an item, because they got one and have not
         # called get() again. Each maps to the value that `delivered` had when it got the item.
         self._workers: dict[int, int] = {}
@@ -197,6 +204,7 @@ class Tasks(FastTasks):
         if unacked and sys.exception() is None:
             self._pid = 0  # Warn only once.
             advice = _INTERRUPTED_ADVICE if self._interrupted else _UNFINISHED_ADVICE
+            advice = _FAILED_ADVICE if self._failed else advice
             log.warn_caller(
                 f"{self._path}: closed with {count(unacked, 'unacked item')} from get(), which "
                 f"the next consumer will receive again. {advice}"
@@ -449,6 +457,8 @@ class Tasks(FastTasks):
                 items[0].ack()
             elif items:
                 self.consumer.ack_many(items)
+            if self._failed and time.monotonic() >= self._retry_failed_at:
+                self.retry_dead_letters()
         finally:
             with self._lock:  # Count the task after the ack, so that join() cannot return early.
                 self.finished += 1
@@ -516,11 +526,29 @@ class Tasks(FastTasks):
             except (MpqueueError, OSError) as error:
                 with self._lock:
                     self._hold([item])
+                    if not item.settled:
+                        self._failed[item] = reason
                 outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
             else:
                 outcomes["dead-lettered", reason] += 1
         for (outcome, reason), number in outcomes.items():
             log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
+
+    def retry_dead_letters(self) -> None:
+        """Dead-letter the items that task_done() could not move, and stop at the first failure."""
+        if not self._failed or self._pid != os.getpid():
+            return
+        with self._lock:
+            self._retry_failed_at = time.monotonic() + POLL_SECONDS
+            for item, reason in list(self._failed.items()):
+                try:
+                    with suppress(StaleItem):
+                        item.dead_letter(reason)
+                except (MpqueueError, OSError, ReferenceError):
+                    return
+                self._failed.pop(item, None)
+                if self._interrupted.get(seq := item.seq) is item:
+                    del self._interrupted[seq]
 
     def _hold(self, items: list[Any]) -> None:
         """Keep interrupted items in flight without acking them.
@@ -532,6 +560,7 @@ class Tasks(FastTasks):
     def _retry_interrupted(self) -> None:
         with self._lock:
             items, self._interrupted = self._interrupted, {}
+            self._failed.clear()
         for item in items.values():
             with suppress(StaleItem):
                 item.nack(reason="interrupted before task_done()")
@@ -615,6 +644,7 @@ class Tasks(FastTasks):
         while True:
             left = deadline - time.monotonic()
             self._leave_fast_path()
+            self.retry_dead_letters()
             if self._count or self._interrupted or queue.is_shutdown:
                 stats = queue.stats()
                 if queue.is_shutdown or stats.sealed:

@@ -159,7 +159,7 @@ async def _wait_with_tasks(result: object) -> object:
 
     loop = asyncio.get_running_loop()
     previous, run_in_executor = loop.get_task_factory(), loop.run_in_executor
-    before = uncommitted.puts_started()
+    before = uncommitted.begin_block()
     tasks: set[asyncio.Future[Any]] = set()
 
     def create_task(loop: Any, coroutine: Any, /, **options: Any) -> Any:

@@ -6,7 +6,8 @@ later exception would leave the work in neither queue.
 
 Code that acks implicitly calls `puts_started()` when it receives an item, and passes the result to
 `refuse_uncommitted()` before the ack. Only the caller's own puts count. The caller is the asyncio
-task that runs the code or awaits it in `asyncio.to_thread()`, or else the thread.
+task that runs the code or awaits it in `asyncio.to_thread()`, or else the thread. After
+`begin_block()`, the puts of the tasks that the caller creates count too, once they have ended.
 """
 
 from __future__ import annotations
@@ -36,21 +37,33 @@ _NOT_AWAITED = "called AsyncQueue.put() or put_many() without awaiting it", "Awa
 _FAILED = "ran a put in a task that failed, and did not retrieve the exception", "Await the task"
 
 
-class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
+class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
     """The puts of one caller, oldest first.
 
     Each entry has the put's serial number, a function that returns whether the put is unfinished,
-    and the cause and remedy to quote in the error message.
+    and the cause and remedy to quote in the error message. The key is an integer. For the put of a
+    child task, it is a tuple of that integer and a weak reference to the task.
     """
 
     prune_at = _PRUNE_MIN
-    overtaken = 0  # The key of a put that was unfinished when the caller acked an item.
+    block: object = None  # Identifies the caller's latest begin_block() call.
+    overtaken: object = 0  # The key of a put that was unfinished when the caller acked an item.
+
+    def is_unfinished(self, key: object) -> bool:
+        """Return whether there is an unfinished put with this key."""
+        return bool((entry := self.get(key)) and entry[1]())
 
     def is_suspended(self) -> bool:
         """Return whether the put `overtaken` is still unfinished. If it is not, forget it."""
-        if not ((entry := self.get(self.overtaken)) and entry[1]()):
+        if not self.is_unfinished(self.overtaken):
             self.overtaken = 0
         return bool(self.overtaken)
+
+    def add(self, key: object, *entry: Any) -> None:
+        """Add an entry as the newest one."""
+        if self.pop(key, None) is None and len(self) >= self.prune_at:
+            self.prune()
+        self[key] = entry
 
     def prune(self) -> None:
         """Forget the finished puts."""
@@ -63,6 +76,8 @@ class _Puts(dict[int, tuple[int, Callable[[], object], tuple[str, str]]]):
 # The puts of the current thread, as (thread ID, puts). A thread can inherit a copy of another
 # thread's context, and the ID reveals that the inherited puts are not its own.
 _thread_puts: ContextVar[tuple[int, _Puts] | None] = ContextVar("mpqueue_puts", default=None)
+# The puts of the task that last called begin_block() in this context, and their `block` value.
+_block: ContextVar[tuple[_Puts, object] | None] = ContextVar("mpqueue_block", default=None)
 
 
 def _own_puts() -> _Puts:
@@ -73,6 +88,23 @@ def _own_puts() -> _Puts:
     if (own := _thread_puts.get()) is None or own[0] != get_ident():
         _thread_puts.set(own := (get_ident(), _Puts()))
     return own[1]
+
+
+def begin_block() -> int:
+    """Attribute new child tasks to the item that the caller starts, and return `puts_started()`."""
+    if call_stack.running_loop():
+        puts = _own_puts()
+        puts.block = object()
+        _block.set((puts, puts.block))
+    return puts_started()
+
+
+def _share_with_parent(puts: _Puts, key: int) -> None:
+    """Add a put of the caller to the puts of the task in whose block the caller was created."""
+    parent, block = _block.get() or (puts, None)
+    if parent is not puts and parent.block is block and (task := call_stack.calling_task()):
+        number, _, advice = puts[key]
+        parent.add((key, weakref.ref(task)), number, lambda: puts.is_unfinished(key), advice)
 
 
 def record_append(entries: list[Any]) -> None:
@@ -87,9 +119,8 @@ def record_row(connection_id: int, is_uncommitted: Callable[[], bool]) -> None:
 
 def _record(key: int, is_unfinished: Callable[[], object], advice: tuple[str, str]) -> None:
     puts = _own_puts()
-    if puts.pop(key, None) is None and len(puts) >= puts.prune_at:
-        puts.prune()
-    puts[key] = count_put(), is_unfinished, advice
+    puts.add(key, count_put(), is_unfinished, advice)
+    _share_with_parent(puts, key)
 
 
 class _Call:
@@ -158,6 +189,7 @@ def recorded(function: F) -> F:
     def start(*args: Any, **options: Any) -> Any:
         puts, number = _own_puts(), count_put()
         puts[-number] = number, object, _NOT_AWAITED  # A negative key cannot be an id().
+        _share_with_parent(puts, -number)
         return run(_Call(), puts, number, args, options)
 
     # Mark the wrapper as a coroutine function, because libraries such as unittest.mock check that.
@@ -210,7 +242,8 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:
             return
-        if key in exempt:
+        source, child = (key[0], key[1]()) if isinstance(key, tuple) else (key, None)
+        if source in exempt or (child and not child.done()):
             continue
         if is_unfinished() and not (cause == _NOT_AWAITED[0] and _is_canceled(number)):
             raise UnsettledItem(

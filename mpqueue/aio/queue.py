@@ -9,6 +9,7 @@ policy. `put_many()` always performs both steps in a thread.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Self, Unpack, overload
@@ -16,7 +17,6 @@ from typing import Any, Generic, Self, Unpack, overload
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
-from mpqueue._core import retries
 from mpqueue._core.queue import Queue
 from mpqueue._model.options import PutOptions
 from mpqueue._util import uncommitted
@@ -265,7 +265,7 @@ class AsyncQueue(Generic[T]):
             # puts behind this one that the queue is full.
             wait = 0.0
             while True:
-                job = self._threads.start(retries.call_as, retries.caller(), claim, wait)
+                job = self._threads.start(contextvars.copy_context().run, claim, wait)
                 try:
                     await asyncio.wait([job])  # Unlike `await job`, this never cancels the future.
                     return job.result()

@@ -36,9 +36,8 @@ class Delivery:
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
-    # The thread or task that is processing the item, as `retries.owner()` describes it.
-    owner: object = None
-    extension: bytes = b""  # The item's extension, if it has an owner.
+    read_token: object = None  # The latest result of `retries.record_read()` for the item.
+    key: bytes = b""  # The stored deduplication key, if `read_token` is set.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -65,8 +64,8 @@ class StoreItem(Generic[T]):
         self._settled = delivery is None  # A peeked item needs no ack or nack.
         self._on_drop: Callable[[int], bool] | None = None
         self._cancellations = 0  # How often the task was canceled before the `with` block.
-        # The value of uncommitted.puts_started() when the `with` block began.
-        self._puts_started = 0
+        # The value of uncommitted.puts_started() at the delivery, first read or `with` statement.
+        self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
@@ -150,10 +149,13 @@ class StoreItem(Generic[T]):
         From now on, the delivery counts as an attempt even if the consumer is closed.
         """
         if (delivery := self._delivery) is not None:
+            if not delivery.started:
+                self._puts_started = uncommitted.puts_started()
             delivery.started = True
-            if self._entry.extension and (entering or not self._blocks):
-                delivery.owner = retries.owner()
-                delivery.extension = self._entry.extension
+            if self._entry.extension and not self._settled and (entering or not self._blocks):
+                delivery.key = extension.unpack(self._entry.extension).get(layout.EXT_KEY, b"")
+                if delivery.key:
+                    delivery.read_token = retries.record_read(self._consumer.queue.uuid, self.seq)
         return self._entry
 
     def ack(self, durable: bool = False) -> None:
@@ -246,7 +248,7 @@ class StoreItem(Generic[T]):
         self._start(entering=True)
         if not self._blocks:
             self._cancellations, self._interrupts = task_cancellations(), interrupts()
-            self._puts_started = uncommitted.puts_started()
+            self._puts_started = uncommitted.begin_block()
         self._blocks += 1
         try:
             refuse_yield()
@@ -293,6 +295,7 @@ class StoreItem(Generic[T]):
                     self._consumer._record_failure(self.seq, reason)
                 self._consumer._abandon(self)
                 self._settled = True
+                self._consumer._release_exhausted_key(self)
             else:
                 self.nack(reason=reason)
 

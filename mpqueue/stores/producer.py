@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
-from itertools import repeat
+from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
 
 from typing_extensions import TypeVar
@@ -148,7 +148,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                 retries.check_put(self, body, headers)
             if key is not None:
                 seq = self._append_keyed([(body, extension)], [checked(key)], wait)[0]
-                if delay and self._is_processing([seq]):
+                if delay and self._is_retry([seq]):
                     raise retries.same_key(self.path)
                 return seq
             return self._put([(body, extension)], wait).first
@@ -227,7 +227,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         bodies = _native.bodies_of(items, self._encode)
         wait = timeout if block else 0
         seqs = self._put_encoded(bodies, atomic=atomic, timeout=wait, keys=keys, delay=delay)
-        if delay and keys is not None and self._is_processing(cast(list[int], seqs)):
+        if delay and keys is not None and self._is_retry(cast(list[int], seqs)):
             raise retries.same_key(self.path, others_put=len(seqs) > 1)
         return seqs
 
@@ -253,7 +253,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             return range(0) if names is None else []
         if atomic:
             if names is not None:
-                return self._append_keyed(bodies, names, timeout)
+                keyed = self._append_keyed(bodies, names, timeout)
+                if isinstance(delay, tuple) and self._is_retry(list(compress(keyed, delay))):
+                    raise retries.same_key(self.path, others_put=len(keyed) > 1)
+                return keyed
             return self._put(bodies, timeout).span
         limit = min(self.capacity or layout.BATCH_MAX, layout.BATCH_MAX)
         deadline = deadline_after(timeout)
@@ -283,20 +286,21 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     def _check_key(self, key: object) -> None:
         self._dedup.hashes([checked(key)], self.path)
 
-    def _is_processing(self, seqs: list[int]) -> bool:
-        """Return whether the caller owns an item in flight that was put as one of `seqs`."""
-        if (consumer := self._own_consumer()) is None:
-            return False
-        caller, wanted = retries.caller(), set(seqs)
-        for seq, delivery in consumer._in_flight.copy().items():
-            if delivery.owner is not None and delivery.owner in caller:
-                metadata = extension.unpack(delivery.extension)
-                # The key of a requeued item refers to an earlier sequence number. A later one
-                # belongs to another item that was put after the key was released.
-                first = self._dedup.seq_of(hash_of(metadata.get(layout.EXT_KEY, b"")))
-                if first is not None and first <= seq and first in wanted:
-                    return True
-        return False
+    def _is_retry(self, seqs: list[int]) -> bool:
+        """Return whether one of `seqs` is the caller's current item."""
+        tokens = self._read_tokens()
+        return any(retries.is_current(tokens.get(seq)) for seq in seqs)
+
+    def _read_tokens(self) -> dict[int, object]:
+        """Return the read tokens of the items in flight, by the seq that their keys refer to."""
+        tokens, consumer = {}, self._own_consumer()
+        for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
+            first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None
+            # The key of a requeued item refers to an earlier sequence number. A later one belongs
+            # to another item that was put after the key was released.
+            if first is not None and first <= seq:
+                tokens[first] = delivery.read_token
+        return tokens
 
     def _append_keyed(
         self,
@@ -333,13 +337,11 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             some = [bodies[at] for at in retry], [keys[at] for at in retry]
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
                 put.seqs[at] = seq
-        duplicates = [
-            seq
-            for seq, (_, ext) in zip(put.seqs, bodies, strict=True)
-            if seq < put.first and layout.EXT_NOT_BEFORE not in extension.unpack(ext)
-        ]
-        if duplicates and self._is_processing(duplicates):
-            retries.warn_same_key(self.path)
+        duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
+        tokens = self._read_tokens() if duplicates else {}
+        for at in duplicates:  # This only warns. The caller raises once all items are put.
+            seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
+            retries.check_duplicate(self.path, self.uuid, seq, delayed, tokens.get(seq))
         return put.seqs
 
     def _put(

@@ -482,6 +482,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 return
             poisoned = self._poison is not None or self._pid != os.getpid()
             consumers = self._own_consumer(), self._dead_queue._own_consumer()
+        self._retry_dead_letters()
         for consumer in filter(None, consumers):
             consumer.close()
         self._tasks.clear()

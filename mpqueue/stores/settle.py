@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from typing import Any, Generic
 
@@ -203,6 +204,16 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._unstored_due.pop(item.seq, None)
             self._postpone(item.seq, delay)
         item._settled = True
+        if counted:
+            self._release_exhausted_key(item)
+
+    def _release_exhausted_key(self, item: StoreItem[T]) -> None:
+        """Release the key of a failed item that will be dead-lettered without another delivery."""
+        queue = self.queue
+        final = attempts.exhausted(queue, item.attempts) and item.seq not in queue._unconfirmed
+        if final and (released := self._release_key(item)):
+            with contextlib.suppress(NoSpace):  # Dead-lettering the item repeats the deletion.
+                queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True

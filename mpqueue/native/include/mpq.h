@@ -570,6 +570,10 @@ enum mpq_nack_cause {
  * it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
+/* Call this after a nack. If the item will be dead-lettered without another delivery, this durably
+ * releases the deduplication key in item->ext. A failure is left to that move. May block. */
+void mpq_release_exhausted_key(struct mpq_consumer *consumer, uint64_t seq,
+                               const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
  * backoff_jitter is set, each call shortens the backoff by a new random amount. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);

@@ -5,8 +5,8 @@
  * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
  * started puts are read when the block begins and compared when it ends.
  *
- * I1. The checks call into mpqueue's Python code only if `puts_started` changed during the block,
- *     because that call would double the cost of `with item:`. */
+ * I1. Outside an event loop, the checks call into mpqueue's Python code only if `puts_started`
+ *     changed during the block, because that call would double the cost of `with item:`. */
 #include "python/module.h"
 
 unsigned long long puts_started;
@@ -26,10 +26,31 @@ static int task_cancellations(struct state *state)
     return (int)result;
 }
 
+PyObject *function_import(PyObject **cache, const char *module_name, const char *name)
+{
+    if (!*cache) {
+        PyObject *module = PyImport_ImportModule(module_name);
+        PyObject *function = module ? PyObject_GetAttrString(module, name) : NULL;
+        Py_XDECREF(module);
+        if (!function)
+            return NULL;
+        field_replace(cache, function);
+    }
+    return *cache;
+}
+
 struct block_events block_events(struct state *state)
 {
     interrupts_watch();
-    return (struct block_events){task_cancellations(state), interrupts_count(), puts_started};
+    int cancellations = 0;
+    if (may_run_loop(state)) {
+        PyObject *begin =
+            function_import(&state->begin_block, "mpqueue._util.uncommitted", "begin_block");
+        Py_XDECREF(begin ? PyObject_CallNoArgs(begin) : NULL);
+        error_ignore();
+        cancellations = task_cancellations(state);
+    }
+    return (struct block_events){cancellations, interrupts_count(), puts_started};
 }
 
 int block_is_unfinished(struct state *state, struct block_events before)

@@ -188,11 +188,10 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = self->ack_refused = 0;
-    self->ext = self->on_drop = self->outputs = self->owner_task = NULL;
-    self->owner_thread = 0;
+    self->ext = self->on_drop = self->outputs = self->read_token = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
-    self->entered = (struct block_events){0};
+    self->entered = (struct block_events){.puts = puts_started};
     item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -231,7 +230,7 @@ static void item_dealloc(PyObject *object)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
     Py_XDECREF(self->outputs);
-    Py_XDECREF(self->owner_task);
+    Py_XDECREF(self->read_token);
     Py_XDECREF(self->body);
     Py_XDECREF(self->ext);
     role_release(self->role);
@@ -360,6 +359,8 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         else if (item_nack(self, DELAY_FROM_BACKOFF) < 0)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
+        if (failed && !self->rejected) /* item_nack() has not done so */
+            item_release_key(self);
         exit_report(self->role, value);
         Py_RETURN_FALSE;
     }
@@ -692,6 +693,8 @@ static PyMemberDef item_members[] = {
      "A callback that receives the seq if the item is deallocated while in flight. The\n"
      "callback must not refer to the item, because that cycle would never be collected."},
     {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The number of open blocks."},
+    {"_puts_started", T_ULONGLONG, offsetof(struct item_object, entered.puts), READONLY,
+     "The value of puts_started() when the processing of the item began."},
     {"_acked", T_BOOL, offsetof(struct item_object, acked), READONLY, "Whether an ack succeeded."},
     {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
     {NULL, 0, 0, 0, NULL},

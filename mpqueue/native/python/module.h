@@ -99,6 +99,7 @@ struct state {
     PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
     PyObject *gevent_name; /* the interned string "gevent.monkey" */
     PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
+    PyObject *record_read, *begin_block; /* caches for function_import() */
 };
 
 /* A reference-counted wrapper of the core's queue, shared by a Queue and its consumers. */
@@ -174,14 +175,13 @@ struct item_object {
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
      * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
     PyObject *outputs;
-    /* For an item with a deduplication key, the owner is the code that is processing it: either a
-     * weak reference to an asyncio task, or a thread. The unused field is zero. */
-    PyObject *owner_task;
-    unsigned long owner_thread;
+    PyObject *read_token; /* NULL, or the latest result of retries.record_read() for this item */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
-    struct block_events entered; /* the counts when the outermost block was entered */
+    /* The counts when the outermost block was entered. Until then, `puts` is the count at the first
+     * read of the item, or at its delivery if it is unread. */
+    struct block_events entered;
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
@@ -507,16 +507,8 @@ PyObject *retry_key_remember(const struct item_object *item, PyObject *key);
  * as a duplicate of that item. Each one detects one of the cases that put_retry.c lists. */
 int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored);
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put);
-/* Records the caller as the owner of an item that has an extension. Never raises. */
-void retry_owner_record(struct item_object *item, bool entering);
-
-/* Records that the application is reading the item, or entering its `with` block. */
-static inline void item_start(struct item_object *item, bool entering)
-{
-    item->started = 1;
-    if (UNLIKELY(item->ext))
-        retry_owner_record(item, entering);
-}
+/* Makes the item the caller's current item if it has a deduplication key. Never raises. */
+void retry_read_record(struct item_object *item, bool entering);
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers);
 
 /* ---- delay.c */
@@ -637,6 +629,8 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
  * raising if the queue does not record failures or the text cannot be built. */
 PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
 int item_nack(struct item_object *item, uint64_t delay_ns);
+/* Releases the deduplication key of an item whose last attempt has just failed. Never raises. */
+void item_release_key(struct item_object *item);
 
 /* ---- reserve_many.c, array.c */
 
@@ -701,6 +695,18 @@ extern unsigned long long puts_started;
 int refuse_uncommitted(unsigned long long before);
 PyObject *module_count_put(PyObject *module, PyObject *ignored);
 PyObject *module_puts_started(PyObject *module, PyObject *ignored);
+/* Returns a borrowed reference to a Python function, which is kept in *cache, or NULL on error. */
+PyObject *function_import(PyObject **cache, const char *module_name, const char *name);
+
+/* Records that the application is reading the item, or entering its `with` block. */
+static inline void item_start(struct item_object *item, bool entering)
+{
+    if (!item->started)
+        item->entered.puts = puts_started;
+    item->started = 1;
+    if (UNLIKELY(item->ext))
+        retry_read_record(item, entering);
+}
 
 bool is_main_thread(void);
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run

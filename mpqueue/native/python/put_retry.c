@@ -7,15 +7,13 @@
  *
  * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
  * and the queue still remembers that key.
- * - It has a delay, and it duplicates the item of the job that this process runs, or an item in
- *   flight that the calling thread or asyncio task owns. The owner is the thread or task that
- *   entered the item's `with` block or, until then, the last one that read the item.
+ * - It has a delay, and it duplicates the item of the job that this process runs, or the current
+ *   item of the caller's `contextvars` context while that item is in flight.
  * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
  *
- * Without a delay, the second case only logs a warning. That put may be a retry, but a crawler
- * makes the same call for a page that links to itself. The first case also logs a warning if the
- * key comes from the first delivery of an item in another queue. That item may be returning from a
- * retry queue, or it may be a real duplicate that arrived by a second route.
+ * A put that may be either a retry or an ordinary duplicate only logs a warning. That applies to
+ * any other duplicate of an item being processed, to a delayed duplicate of an item that this
+ * process has read past, and to a key from the first delivery of an item in another queue.
  *
  * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
  *     refused, the other items of the batch are put. The error message says whether that
@@ -99,33 +97,28 @@ int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored)
     return result;
 }
 
-void retry_owner_record(struct item_object *item, bool entering)
+void retry_read_record(struct item_object *item, bool entering)
 {
     size_t length;
-    if ((item->blocks && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
+    if (item->settled || (item->blocks && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
         return;
-    struct state *state = item->role->state;
-    const bool in_loop = may_run_loop(state);
-    PyObject *reference = NULL;
-    if (in_loop) { /* An item that a callback of the loop reads has no owner. */
-        PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
-        PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
-        reference = task && task != Py_None ? PyWeakref_NewRef(task, NULL) : NULL;
+    PyObject *record =
+        function_import(&item->role->state->record_read, "mpqueue._core.retries", "record_read");
+    const char *uuid = (const char *)mpq_uuid(item->role->handle->queue);
+    const unsigned long long seq = item->seq;
+    PyObject *token =
+        record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : NULL;
+    if (token)
+        field_replace(&item->read_token, token);
+    else
         error_ignore();
-        Py_XDECREF(task);
-        Py_XDECREF(asyncio);
-    }
-    PyObject *previous = item->owner_task;
-    item->owner_task = reference;
-    item->owner_thread = in_loop ? 0 : PyThread_get_thread_ident();
-    Py_XDECREF(previous);
 }
 
-/* Returns whether the item is unsettled, has an owner, and was put as `seq`. A requeued or redriven
+/* Returns whether the item is unsettled, was read, and was put as `seq`. A requeued or redriven
  * item has a new seq, but its deduplication key still refers to the seq in its ID. */
 static bool is_original(const struct item_object *item, uint64_t seq)
 {
-    if (item->settled || !(item->owner_task || item->owner_thread))
+    if (item->settled || !item->read_token)
         return false;
     if (item->seq == seq || item->origin_seq == seq)
         return true;
@@ -139,45 +132,30 @@ static bool is_original(const struct item_object *item, uint64_t seq)
     return first == seq && memcmp(origin, mpq_item_uuid(item->role->handle->queue, epoch), 16) == 0;
 }
 
-/* Returns 1 if the caller owns the item that was put as `seq`, 0 if not, or -1 on error. */
-static int caller_owns(const struct handle *handle, uint64_t seq, PyObject *retries)
-{
-    const struct item_object *item = handle->items;
-    while (item && !is_original(item, seq))
-        item = item->next;
-    if (!item)
-        return 0;
-    PyObject *caller = PyObject_CallMethod(retries, "caller", NULL), *task;
-    unsigned long thread;
-    int owns = caller && PyArg_ParseTuple(caller, "kO", &thread, &task) ? 0 : -1;
-    /* Search again, because the call may have changed the list. Python shares the weak references
-     * to an object that have no callback, so they can be compared by identity. */
-    for (item = handle->items; item && owns == 0; item = item->next)
-        owns = is_original(item, seq) && (item->owner_thread == thread || item->owner_task == task);
-    Py_XDECREF(caller);
-    return owns;
-}
-
 int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
 {
     /* Duplicates are common, so do not call Python in a process that only produces. The worker of a
-     * pool has already imported the module. */
+     * pool, and a process that has read an item with a key, have already imported the module. */
     PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
     PyObject *module = name ? PyImport_GetModule(name) : NULL;
-    if (!module && !PyErr_Occurred() && (handle->items || getenv("MPQUEUE_ID")))
+    if (!module && !PyErr_Occurred() && getenv("MPQUEUE_ID"))
         module = PyImport_Import(name);
     Py_XDECREF(name);
     if (!module)
         return PyErr_Occurred() ? -1 : 0;
-    PyObject *is_job =
-        PyObject_CallMethod(module, "is_job", "y#K", (const char *)mpq_uuid(handle->queue),
-                            (Py_ssize_t)16, (unsigned long long)seq);
-    int owns = !is_job ? -1 : is_job == Py_True ? 1 : caller_owns(handle, seq, module);
-    if (owns > 0 && !delayed)
-        owns = warn(module, mpq_path(handle->queue));
-    Py_XDECREF(is_job);
-    Py_XDECREF(module);
-    return owns > 0 ? refuse(mpq_path(handle->queue), others_put) : owns;
+    const struct item_object *item = handle->items;
+    while (item && !is_original(item, seq))
+        item = item->next;
+    PyObject *token = Py_NewRef(item ? item->read_token : Py_None);
+    const char *path = mpq_path(handle->queue), *uuid = (const char *)mpq_uuid(handle->queue);
+    PyObject *refused =
+        PyObject_CallMethod(module, "check_duplicate", "Ny#KiO", PyUnicode_DecodeFSDefault(path),
+                            uuid, (Py_ssize_t)16, (unsigned long long)seq, (int)delayed, token);
+    const int result = !refused ? -1 : refused == Py_True ? refuse(path, others_put) : 0;
+    Py_XDECREF(refused);
+    Py_DECREF(token);
+    Py_DECREF(module);
+    return result;
 }
 
 int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)

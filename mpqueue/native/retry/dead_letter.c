@@ -26,6 +26,7 @@
 #include "log/frame.h"
 #include "log/segment_delete.h"
 #include "producer/dedup_file.h"
+#include "ack/attempts.h"
 #include "ack/ack.h"
 #include "ack/corruption.h"
 #include "ack/failure_history.h"
@@ -281,6 +282,29 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
 }
 
 /* ---- items that reached max_attempts */
+
+static mpq_status check_exhausted(struct mpq_consumer *consumer, uint64_t seq, bool *exhausted,
+                                  struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    *exhausted = entry != NULL && entry->seq == seq && entry->token == 0 && entry->confirmed &&
+                 mpq_attempts_exhausted(consumer, entry->attempts);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+void mpq_release_exhausted_key(struct mpq_consumer *consumer, uint64_t seq,
+                               const struct mpq_item_in *item)
+{
+    struct mpq_error error;
+    bool exhausted = false;
+    if (check_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
+        mpq_move_enter(consumer, &error) != MPQ_OK)
+        return;
+    (void)release_key(consumer, seq, item, &error);
+    mpq_move_exit(consumer);
+}
 
 static bool pop_pending(struct mpq_consumer *consumer, uint64_t *seq)
 {

@@ -163,7 +163,9 @@ def test_a_delayed_batch_that_retries_the_current_item_raises(q: Any, atomic: bo
 
 
 @pytest.mark.parametrize("how", ["put", "put_many", "to_thread"])
-def test_a_delayed_retry_raises_only_in_the_task_that_has_the_item(q: Any, how: str) -> None:
+def test_a_delayed_retry_raises_only_in_the_task_of_the_item_and_its_children(
+    q: Any, how: str
+) -> None:
     async def put() -> None:
         if how == "to_thread":
             await asyncio.to_thread(q.put, b"job", key="job", delay=60)
@@ -175,13 +177,44 @@ def test_a_delayed_retry_raises_only_in_the_task_that_has_the_item(q: Any, how: 
             await AsyncQueue(q).put_many([b"job"], keys=["job"], delay=60)
 
     async def process() -> None:
+        independent = asyncio.create_task(put())
         with q.consumer() as consumer, consumer.reserve():
-            await asyncio.create_task(put())
+            await independent
+            with pytest.raises(ValueError, match="nack"):
+                await asyncio.gather(put())
             with pytest.raises(ValueError, match="nack"):
                 await put()
 
     q.put(b"job", key="job")
     asyncio.run(process())
+
+
+@pytest.mark.parametrize("how", ["executor", "after the ack"])
+def test_a_possible_delayed_retry_is_reported(
+    q: Any, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    retries.warn_same_key.cache_clear()  # All memory stores have the same path.
+    seq = q.put(b"job", key="job")
+    assert (q.put(b"job", key="job", delay=60), caplog.messages) == (seq, [])
+    with q.consumer() as consumer, ThreadPoolExecutor(1) as thread, consumer.reserve() as item:
+        if how == "executor":
+            assert thread.submit(q.put, b"job", key="job", delay=60).result() == seq
+        else:
+            item.ack()
+            assert q.put(b"job", key="job", delay=60) == seq
+    assert "that retry will not happen" in caplog.text
+
+
+def test_a_delayed_retry_through_append_raises(q: Any) -> None:
+    q.put(b"job", key="job")
+    with (
+        q.consumer() as c,
+        pytest.raises(ValueError, match="nack"),
+        c.reserve(),
+        q.batch() as batch,
+    ):
+        batch.append(b"job", key="job", delay=60)
+    assert len(q) == 1
 
 
 def test_a_delayed_retry_of_a_requeued_item_raises(q: Any) -> None:

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 
 import mpqueue
+from mpqueue import pipeline
 from mpqueue.aio import AsyncQueue
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
@@ -277,3 +278,63 @@ def test_a_put_task_that_is_canceled_at_exit_is_reported(out: mpqueue.Queue, sta
         asyncio.run(main())
     assert len(out) == 0
     asyncio.run(target.close())
+
+
+@pytest.mark.parametrize("how", ["batch", "put"])
+def test_the_puts_of_an_ended_child_task_are_checked(
+    source: Any, out: mpqueue.Queue, how: str
+) -> None:
+    queue, reserved = source
+
+    async def handle(target: AsyncQueue) -> Any:
+        return batch.append(b"result") if how == "batch" else target.put(b"result")
+
+    async def main() -> None:
+        async with AsyncQueue(out) as target:
+            with pytest.raises(mpqueue.UnsettledItem), reserved:
+                put = await asyncio.shield(asyncio.wait_for(handle(target), 600))
+            if put:
+                await put
+            batch.commit()
+
+    batch = out.batch()
+    asyncio.run(main())
+    assert len(queue) == 1
+
+
+def test_background_tasks_do_not_prevent_the_ack(spool: Path, out: mpqueue.Queue) -> None:
+    async def append(stop: asyncio.Event | None = None) -> None:
+        batch.append(b"unrelated")
+        if stop:
+            await stop.wait()
+
+    async def main() -> None:
+        with consumer.reserve():
+            earlier = asyncio.create_task(append())
+        with consumer.reserve():
+            running = asyncio.create_task(append(stop := asyncio.Event()))
+            await earlier
+            assert len(batch) == 2
+        stop.set()
+        await running
+
+    with mpqueue.Queue(spool) as queue, queue.consumer() as consumer, out.batch() as batch:
+        queue.put_many([b"first", b"second"])
+        asyncio.run(main())
+        assert len(queue) == 0
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_forward_requires_the_commit(spool: Path, out: mpqueue.Queue, store: bool) -> None:
+    queue: Any = StoreQueue(MemoryStore()) if store else mpqueue.Queue(spool)
+    with queue, queue.consumer() as consumer, out.batch() as batch:
+        queue.put_many([b"first", b"second"])
+        first, second = consumer.reserve_many(2)
+        batch.append(first.body)
+        pipeline.forward(second, out, second.body)  # The append belongs to the other item.
+        with pytest.raises(mpqueue.UnsettledItem, match="Commit"):
+            pipeline.forward(first, out, first.body)
+        assert (len(queue), len(out)) == (1, 1)
+        batch.commit()
+        pipeline.forward(first, out, first.body)
+        assert len(queue) == 0

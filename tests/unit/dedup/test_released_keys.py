@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -176,3 +177,28 @@ def test_a_return_from_a_retry_queue_is_reported(
     with retry.consumer() as consumer, consumer.reserve(0) as item:
         main.put(item.body, key=item.key)
     assert "that retry will not happen" in caplog.text
+
+
+@pytest.mark.parametrize("reboot", [False, True])
+@pytest.mark.parametrize("how", ["nack", "block", "stack"])
+def test_the_last_failed_attempt_releases_the_key(boot: Boot, how: str, reboot: bool) -> None:
+    q = boot(max_attempts=2)
+    q.put(b"typo", key="job")
+    with q.consumer() as consumer:
+        consumer.reserve(0).nack(0)
+        consumer.reserve(0).release()
+        assert not is_accepted(q)
+        if how == "nack":
+            consumer.reserve(0).nack()
+        elif how == "block":
+            with suppress(KeyError), consumer.reserve(0):
+                raise KeyError
+        else:
+            with suppress(KeyError), ExitStack() as stack:
+                stack.enter_context(consumer.reserve(0))
+                raise KeyError
+        if not reboot:
+            assert is_accepted(q)
+            with consumer.reserve(0) as item:
+                assert (item.body, len(q.dead)) == (b"fixed", 1)
+    assert is_accepted(boot(max_attempts=2)) == reboot
