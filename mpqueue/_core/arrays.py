@@ -27,7 +27,12 @@ def put(
 ) -> range | list[range]:
     """Implement Queue.put_array()."""
     _refuse_codec(queue, queue._encode)
-    if not isinstance(array, numpy.ndarray) or isinstance(array, numpy.ma.MaskedArray):
+    if isinstance(array, numpy.ma.MaskedArray):
+        raise TypeError(
+            "put_array() needs a numpy array without a mask; replace the masked values with "
+            "filled(), or keep the mask as a field with toflex()"
+        )
+    if not isinstance(array, numpy.ndarray):
         raise TypeError(
             f"put_array() needs a numpy array without a mask, not {type(array).__name__}; convert "
             "it with numpy.asarray()"

@@ -276,7 +276,7 @@ class Repair:
     """The result of `repair()`.
 
     Attributes:
-        items: The number of intact items in the queue.
+        items: The number of intact items in the queue, including its dead letters.
         gaps: The number of unfinished puts of dead producers, which are now marked as gaps.
         lost_items: The number of corrupt items.
         lost_bytes: The number of corrupt bytes.

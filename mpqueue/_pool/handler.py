@@ -186,6 +186,11 @@ def _report(position: int, error: BaseException) -> Report:
         return Report("retry", position, cause if any(error.args) else "", delay=error.delay)
     if isinstance(error, Reject):
         return Report("rejected", position, cause, cause.removeprefix("Reject: "))
+    if isinstance(error, SystemExit) and error.code in (0, None):
+        cause += (
+            " (only returning acks the item; return instead of calling sys.exit(), catch "
+            "SystemExit in the handler, or pass standalone_mode=False to a Click command)"
+        )
     # List the innermost stack frame first, because a long reason is truncated at its end.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]

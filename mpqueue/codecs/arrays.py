@@ -61,7 +61,12 @@ class Numpy(Base):
                 exceed 10,000 bytes in total.
         """
         numpy = self._np
-        if not isinstance(value, numpy.ndarray) or isinstance(value, numpy.ma.MaskedArray):
+        if isinstance(value, numpy.ma.MaskedArray):
+            raise TypeError(
+                "expected a numpy array without a mask; replace the masked values with filled(), "
+                "or keep the mask as a field with toflex()"
+            )
+        if not isinstance(value, numpy.ndarray):
             raise TypeError(
                 f"expected a numpy array without a mask, not {type(value).__name__}; convert it "
                 "with numpy.asarray()"

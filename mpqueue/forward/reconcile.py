@@ -712,11 +712,9 @@ class Reconciler:
 
     def report_resent(self, resent: int) -> None:
         """Warn that `resent` records were sent again."""
-        why = "lost by" if self.offset_is_exact else "possibly lost by"
-        why = "missing from" if self._sink_is_new else why
-        self._warn(
-            f"{self._sink.name}: {count(resent, 'record', 'were')} {why} the sink and sent again"
-        )
+        why = "lost" if self.offset_is_exact else "possibly lost"
+        why = "missing from the sink" if self._sink_is_new else why
+        self._warn(f"{self._sink.name}: {count(resent, 'record', 'were')} {why} and sent again")
 
     def report_loss(self, lost: int) -> None:
         """Warn that `lost` records were counted as lost since the previous warning."""

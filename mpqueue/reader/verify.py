@@ -298,6 +298,8 @@ def _check_files(inspection: Inspection) -> Iterator[Finding]:
     if control is None or not control.current:
         problem = "missing or too short" if control is None else f"not used: {control.reason}"
         text = f"is {problem}; the next open rebuilds it from the other files"
+        if not (inspection.path / "control").exists():
+            text = "does not exist yet, which is normal for a backup; the next open creates it"
         yield Finding("note", "control", -1, -1, text)
     failed = meta.poison_errno
     if inspection.source.control is not None:

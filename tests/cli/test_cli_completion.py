@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import shutil
@@ -154,7 +155,8 @@ def test_manual_is_complete_and_renders_without_warnings(tmp_path: Path) -> None
         section = source.partition(f".SS \\fBmpqueue {name}\\fR\n")[2].partition("\n.S")[0]
         assert section, name
         for flag in parser._option_string_actions.keys() - {"-h", "--help"}:
-            assert f"\\fB{flag}\\fR" in section, (name, flag)
+            if parser._option_string_actions[flag].help != argparse.SUPPRESS:
+                assert f"\\fB{flag}\\fR" in section, (name, flag)
     done = subprocess.run(
         [require_program("groff"), "-man", "-ww", "-Tutf8", page], capture_output=True, text=True
     )

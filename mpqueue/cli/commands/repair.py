@@ -13,6 +13,12 @@ mpqueue repair spool --dry-run
 mpqueue repair spool
 """
 
+_LABELS = {
+    "items": "items and dead letters",
+    "cleared_poison": "flush error cleared",
+    "rebuilt": "control file rebuilt",
+}
+
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the subcommand's arguments."""
@@ -33,7 +39,9 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         output.print_json(report)
         return code
-    render.print_table([(name.replace("_", " "), value) for name, value in report.items()])
+    render.print_table(
+        [(_LABELS.get(name, name.replace("_", " ")), value) for name, value in report.items()]
+    )
     if lost:
         items = count(lost, "corrupt item", "would be" if args.dry_run else "were")
         print(f"{output.printable(args.path)}: {items} removed; repair saves the data in corrupt/")
