@@ -6,10 +6,16 @@ are stored as JSON values if possible, and as strings otherwise.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
 import logging
+import math
+import numbers
 import time
+from collections.abc import Callable
+from decimal import Decimal
+from fractions import Fraction
 from typing import Annotated, Any
 
 import msgspec
@@ -47,12 +53,21 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
     stack_info: str | None = None
     extra: Any = None
     """The record's nonstandard attributes."""
+    extra_types: dict[str, str] | None = None
+    """The type of each number in `extra` that is stored as a string."""
 
 
-_STANDARD = tuple(name for name in _Fields.__struct_fields__ if name != "extra")
+_STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
 _NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
 _IDS = ("lineno", "process", "thread")
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_STANDARD, "asctime", "msg"}
+# The name, base class and parser of the numeric types that decode() restores, most specific first.
+_NUMBER_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
+    "decimal": (Decimal, Decimal),
+    "int": (numbers.Integral, int),
+    "fraction": (Fraction, Fraction),
+    "float": (numbers.Real, float),
+}
 
 _plain = logging.Formatter()
 
@@ -128,7 +143,7 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     """
     known = vars(record)
     values = known.copy()
-    values["extra"] = None
+    values["extra"] = values["extra_types"] = None
     if formatter is not None:
         values["message"] = formatter.format(copy.copy(record))
         values["exc_text"] = values["stack_info"] = None
@@ -147,7 +162,20 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     if _KNOWN.issuperset(known):
         return body
     extra = {name: known[name] for name in known if name not in _KNOWN}
-    return b"%b,%b" % (body[:-1], _as_json({"extra": extra})[1:])
+    rest = {"extra": extra}
+    if types := {
+        name: kind for name in extra if (kind := _number_type(extra[name])) and type(name) is str
+    }:
+        rest["extra_types"] = types
+    return b"%b,%b" % (body[:-1], _as_json(rest)[1:])
+
+
+def _number_type(value: Any) -> str | None:
+    """Return the type name of a number that JSON cannot represent, or None for any other value."""
+    kind = type(value)
+    if issubclass(kind, (str, int, dict, list)) or (kind is float and math.isfinite(value)):
+        return None
+    return next((name for name, (base, _) in _NUMBER_TYPES.items() if issubclass(kind, base)), None)
 
 
 def _parse(body: bytes) -> _Fields:
@@ -177,7 +205,7 @@ def decode(body: bytes) -> logging.LogRecord:
         ValueError: The body is not a valid log record.
     """
     fields = msgspec.structs.asdict(_parse(body))
-    extra = fields.pop("extra")
+    extra, types = fields.pop("extra"), fields.pop("extra_types")
     # Bypass LogRecord.__init__(), which would record this process, not the sender.
     record = logging.LogRecord.__new__(logging.LogRecord)
     record.__dict__ = fields
@@ -189,6 +217,9 @@ def decode(body: bytes) -> logging.LogRecord:
     if fields["msecs"] is None:
         fields["msecs"] = float(int((created - int(created)) * 1000))
     if isinstance(extra, dict):
+        for name in types or ():
+            with contextlib.suppress(ArithmeticError, KeyError, TypeError, ValueError):
+                extra[name] = _NUMBER_TYPES[types[name]][1](extra[name])
         fields.update((name, extra[name]) for name in extra if name not in _KNOWN)
     fields["msg"] = fields["message"]
     fields["args"] = fields["exc_info"] = None

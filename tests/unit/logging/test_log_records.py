@@ -7,6 +7,7 @@ import json
 import logging
 import sys
 from decimal import Decimal
+from fractions import Fraction
 from pathlib import Path
 
 import pytest
@@ -93,9 +94,9 @@ def test_non_json_values_become_strings() -> None:
         "plain": {"a": [1, None, True, "x"]},
     }
     got = vars(decode(encode(_record("m", extra=values))))
-    assert got["path"] == "a/b" and got["money"] == "1.10" and got["pair"] == [1, 2]
+    assert got["path"] == "a/b" and got["money"] == Decimal("1.10") and got["pair"] == [1, 2]
     assert got["mute"] == "<unprintable _Unprintable: RuntimeError>"
-    assert got["nan"] == "nan" and got["plain"] == values["plain"]
+    assert repr(got["nan"]) == "nan" and got["plain"] == values["plain"]
     assert got["surrogate"] == "\ud800"
     assert "cycle" in got and "deep" in got and "(1, 2)" in str(got["keys"])
     json.loads(encode(_record("m", extra=values)), parse_constant=pytest.fail)  # strict JSON
@@ -211,3 +212,10 @@ def test_a_subclass_of_str_is_encoded_as_a_string() -> None:
             return self
 
     assert decode(encode(_record(Safe("paid")))).getMessage() == "paid"
+
+
+@pytest.mark.parametrize("amount", [Decimal("1.50"), Fraction(3, 2), float("inf")])
+def test_numbers_keep_their_formatting(amount: object) -> None:
+    record = _record("m", extra={"amount": amount, "extra_types": 1})
+    formatter = logging.Formatter("%(amount).2f %(amount)r %(extra_types)d")
+    assert formatter.format(decode(encode(record))) == formatter.format(record)
