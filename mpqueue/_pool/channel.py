@@ -20,11 +20,13 @@ from __future__ import annotations
 import _socket
 import contextlib
 import fcntl
+import io
 import json
 import os
 import pickle
 import signal
 import socket
+import sys
 import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -85,6 +87,23 @@ def _exit_if_closed(descriptor: int) -> None:
         os._exit(1)
 
 
+def _reopen_stdout() -> None:
+    """Make Python's stdout forget that descriptor 1, which is now a pipe, was a seekable file.
+
+    The object is initialized again, not replaced, because a log handler may already refer to it.
+    """
+    text = sys.__stdout__
+    with contextlib.suppress(ValueError):  # The application has closed or detached it.
+        if text is not None and text.seekable():
+            text.flush()
+            raw = io.FileIO(1, "w", closefd=False)
+            raw.name = text.name
+            binary = raw if isinstance(text.buffer, io.FileIO) else io.BufferedWriter(raw)
+            io.TextIOWrapper.__init__(
+                text, binary, text.encoding, text.errors, "\n", write_through=text.write_through
+            )
+
+
 @dataclass
 class WorkerEnd:
     """The worker's side of a channel. `Connection` is used only to pass descriptors to a child."""
@@ -99,6 +118,7 @@ class WorkerEnd:
         """Send stdout to the supervisor, if it collects the output of jobs."""
         if self.stdout is not None:
             os.dup2(self.stdout.fileno(), 1)
+            _reopen_stdout()
             os.set_inheritable(self.stdout.fileno(), False)
             fcntl.fcntl(self.stdout, fcntl.F_SETSIG, _TAG)
 

@@ -95,7 +95,7 @@ def _serve(
         files = output.OpenFiles(inherited)
         stray_errors.install()
         stray_errors.collect_kept_tasks()  # The tasks that exist now belong to no job.
-        _flush_stdout()
+        _flush_quietly(files)
         end.end_output()
         for path in output.truncated_files() - preloaded:
             end.send(Report("truncated", cause=path))
@@ -166,7 +166,8 @@ def _run_jobs(
             del stray_errors.thread_failures[earlier_failures:]
             result = None
             stray_errors.collect_kept_tasks()
-            _flush_stdout()
+            _flush_quietly(files)
+            first = first or files.left_open
             end.end_output()
             end.send(_report(position, error))
         else:
@@ -174,10 +175,10 @@ def _run_jobs(
         job.running = None
 
 
-def _flush_stdout() -> None:
+def _flush_quietly(files: output.OpenFiles) -> None:
     """Keep buffered text from becoming part of the next job's output."""
     with contextlib.suppress(Exception):
-        sys.stdout.flush()
+        files.flush()
 
 
 def _report(position: int, error: BaseException) -> Report:

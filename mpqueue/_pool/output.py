@@ -146,6 +146,8 @@ class OpenFiles:
     def __init__(self, inherited: Files) -> None:
         self._files = inherited + output_files()
         self._new: Files = []
+        self._stdout = getattr(sys.stdout, "buffer", None) or object()
+        self._stdout_references = sys.getrefcount(self._stdout)
         self.left_open = False
         """Whether the job before the last flush() opened a binary file and left it open."""
         for reference in self._files:
@@ -173,6 +175,11 @@ class OpenFiles:
     def flush(self) -> None:
         """Flush stdout and the files. Raise OSError if one of them cannot be written."""
         self.left_open = False
+        linux.flush_c_stdout()
+        # TextIOWrapper(sys.stdout.buffer) bypasses open(), but it adds a reference to the buffer.
+        if (references := sys.getrefcount(self._stdout)) > self._stdout_references:
+            self._stdout_references = references
+            self._files = list({id(each()): each for each in self._files + output_files()}.values())
         if self._new:
             self._files = [each for each in self._files if _needs_flush(each())]
             while self._new:
@@ -339,6 +346,8 @@ def before_fork() -> tuple[Files, list[Any]]:
     ignored.
     """
     gc.unfreeze()  # The search would miss frozen files. The worker freezes its copies again.
+    with contextlib.suppress(OSError):
+        linux.flush_c_stdout()
     flushed, shared = [], []
     for file in _find_instances(lambda kind: issubclass(kind, _FILE) or _is_stateful(kind)):
         with contextlib.suppress(Exception):  # The object may be closed, detached or incomplete.
@@ -400,6 +409,10 @@ def finalize(inherited: Files, needed: object) -> list[str]:
     failures += _run_finalizers(needed)
     failures += _flush_each(filter(None, (reference() for reference in inherited)))
     failures += _flush_each(list(_used_streams.values()))
+    try:
+        linux.flush_c_stdout()
+    except OSError as error:
+        failures.append(f"it could not flush stdout: {error.strerror}")
     return list(dict.fromkeys(failures))
 
 

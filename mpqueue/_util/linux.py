@@ -182,6 +182,18 @@ def tee(source: int, target: int, size: int) -> int:
     return copied
 
 
+def flush_c_stdout() -> None:
+    """Write out what C code has printed with stdio, or raise OSError.
+
+    fflush(NULL) would lock every stream, so it would hang while any thread waits in fgets().
+    """
+    libc = _libc()
+    if libc.fflush(libc.stdout):
+        import ctypes
+
+        raise OSError(code := ctypes.get_errno(), os.strerror(code), "stdout")
+
+
 def usable_cpus() -> int:
     """Return the number of CPUs on which this process may run."""
     return len(os.sched_getaffinity(0))
@@ -207,7 +219,8 @@ def drop_descriptor_table() -> bool:
 def _libc() -> Any:
     import ctypes
 
-    libc = ctypes.CDLL(None, use_errno=True)
+    libc: Any = ctypes.CDLL(None, use_errno=True)
     libc.pthread_self.restype = ctypes.c_void_p
     libc.tee.restype = ctypes.c_ssize_t
+    libc.stdout = ctypes.c_void_p.in_dll(libc, "stdout")
     return libc
