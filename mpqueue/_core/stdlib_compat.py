@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -16,7 +17,7 @@ from mpqueue._core import unwinding
 from mpqueue._core.tasks import STALL_WARN_SECONDS, TOO_MANY, Tasks
 from mpqueue._model.stats import Stats
 from mpqueue._native import getpid
-from mpqueue._util import log
+from mpqueue._util import blocked_puts, log
 from mpqueue.exceptions import Closed, ConsumerBusy, Full
 
 T = TypeVar("T", default=bytes)
@@ -30,8 +31,10 @@ consuming_handles: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDict
 pool_queue = ""
 """In a pool worker, the UUID of the pool's queue."""
 
-pool_is_deadlocked: Callable[[Any, int], bool] | None = None
-"""In a pool worker, a function that tells the supervisor that a put is waiting for space.
+pool_is_deadlocked: Callable[[Any, int], bool] | None = (
+    blocked_puts.is_deadlocked if blocked_puts.VARIABLE in os.environb else None
+)
+"""In a job, a function that tells the supervisor that a put is waiting for space.
 
 It returns True if the supervisor has found that all jobs are waiting, so that the put must fail.
 """

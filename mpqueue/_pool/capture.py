@@ -20,9 +20,13 @@ _CHUNK = 1 << 16
 
 
 class JobOutput:
-    """The output of one job. A large output is kept in a temporary file."""
+    """The output of one job. A large output is kept in a temporary file.
 
-    def __init__(self) -> None:
+    If `secret` is true, that file is in memory, so that decrypted data is not written to a disk.
+    """
+
+    def __init__(self, secret: bool) -> None:
+        self._secret = secret
         self.size = 0
         self._memory = bytearray()
         # Use a plain descriptor and explicit offsets, because forked workers inherit the file.
@@ -39,8 +43,11 @@ class JobOutput:
             return
         try:
             if self._file < 0:
-                with tempfile.TemporaryFile(prefix="mpqueue-output") as file:
-                    self._file = os.dup(file.fileno())
+                if self._secret:
+                    self._file = linux.anonymous_file("mpqueue-output")
+                else:
+                    with tempfile.TemporaryFile(prefix="mpqueue-output") as file:
+                        self._file = os.dup(file.fileno())
                 weakref.finalize(self, os.close, self._file)
             while self._memory:
                 offset = self.size - len(self._memory)
@@ -61,7 +68,8 @@ class JobOutput:
 class Capture:
     """A pipe that serves as a child's stdout. The caller must close `writing`."""
 
-    def __init__(self, marker: bytes = b"") -> None:
+    def __init__(self, secret: bool, marker: bytes = b"") -> None:
+        self._secret = secret
         self._reading, self.writing = os.pipe()
         os.set_blocking(self._reading, False)
         self._marker = marker
@@ -114,7 +122,7 @@ class Capture:
 
     def _append(self, data: bytes) -> None:
         self.used = True
-        self._current = self._current or JobOutput()
+        self._current = self._current or JobOutput(self._secret)
         self._current.append(data)
 
     def take(self, jobs: int) -> list[JobOutput]:

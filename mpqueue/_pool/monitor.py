@@ -53,6 +53,9 @@ class OutputRelay:
         """
         return ()
 
+    def announce_stall(self, uuid: str, progress: int) -> None:
+        """Tell the reader that the queue stays at this progress_of() value until it reads more."""
+
     def sync(self) -> None:
         """Make the delivered output durable, or raise OSError."""
 

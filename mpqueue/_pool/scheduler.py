@@ -23,7 +23,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from mpqueue._core.stdlib_compat import progress_of
 from mpqueue._pool.channel import BATCH_MAX, Report
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
@@ -31,7 +30,7 @@ from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Worker
-from mpqueue.exceptions import MpqueueError, WorkerStartError
+from mpqueue.exceptions import WorkerStartError
 
 BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
@@ -207,7 +206,8 @@ class Scheduler(Supervisor):
                 worker.exit_failure = report.cause
             elif report.kind == "blocked":
                 worker.blocked_at = report.position
-                self._break_deadlock(worker)
+                if self.must_refuse_put(self._options.processes):
+                    worker.channel.refuse_put(report.position)
             elif report.kind == "finished":
                 self._finish_batch(worker)
             else:
@@ -215,25 +215,6 @@ class Scheduler(Supervisor):
                 (item,) = worker.take(report.position + 1)
                 self.monitor.show_failed(worker.outputs(1))
                 self._settle(item, report)
-
-    def _break_deadlock(self, worker: Worker) -> None:
-        """Make the worker's put raise if every job waits for space and no other job can start."""
-        if self.stopping and self.policy.grace is not None:
-            # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
-            # using up an attempt. A job whose put raised Full now would use one up.
-            return
-        # If stats() fails, ignore the error. The worker's own put will report it.
-        with contextlib.suppress(MpqueueError):
-            stats, busy = self.queue.stats(), self.busy()
-            progress = progress_of(stats)
-            has_spare = len(busy) < self._options.processes and not self.stopping
-            can_start = has_spare and stats.ready_items + stats.delayed_items > 0
-            can_ack = stats.reserved_items > len(busy)
-            if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
-                worker.channel.refuse_put(progress)
-                # Refuse only this worker's put. Its job may now end and free space for the others.
-                for each in busy:
-                    each.blocked_at = None
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):

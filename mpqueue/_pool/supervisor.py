@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from mpqueue._core.queue import Queue
+from mpqueue._core.stdlib_compat import progress_of
 from mpqueue._pool.deliveries import Deliveries, Items
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
@@ -25,11 +26,12 @@ from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.summary import Summary
 from mpqueue._util.display import human_time
 from mpqueue._util.plural import count
-from mpqueue.exceptions import ConsumerBusy
+from mpqueue.exceptions import ConsumerBusy, MpqueueError
 
 PollTarget = tuple[int, int, Callable[[], object]]  # A descriptor, poll events and a callback.
 
 _ROLE_POLL_S = 0.1
+_STALL_POLL_S = 0.5
 # How often to check whether output has been read. The kernel has no event for data leaving a pipe.
 _DEFERRED_POLL_S = 0.01
 _SLEEP_MAX_S = 86_400  # poll() rejects timeouts of more than about 24 days.
@@ -47,6 +49,8 @@ class Child(ABC):
     """Whether the process is being terminated because its job exceeded the timeout."""
     canceled = False
     """Whether the process is being terminated because the supervisor is shutting down."""
+    blocked_at: int | None = None
+    """The value of progress_of() when the running job last reported a blocked put."""
 
     @abstractmethod
     def has_exited(self) -> bool:
@@ -79,6 +83,7 @@ class Supervisor(ABC):
         self.error: Exception | None = None
         """The first error that stopped the loop. The caller of run() must raise it."""
         self._grace_ends = math.inf
+        self._stall_check_at = 0.0
         self._role_deadline: float | None = None
 
     @abstractmethod
@@ -155,6 +160,9 @@ class Supervisor(ABC):
             exhausted = not (self.stopping or self.output.full) and self.dispatch()
         if deferred:
             wake_at = min(wake_at, now + _DEFERRED_POLL_S)
+            if now >= self._stall_check_at and (exhausted or self.output.full) and not self.busy():
+                self._stall_check_at = now + _STALL_POLL_S
+                self._announce_stall()
         elif not self.busy() and (
             self.stopping or (exhausted and self.policy.until_empty and self.deliveries.is_empty())
         ):
@@ -163,6 +171,37 @@ class Supervisor(ABC):
         # readable while all children are busy, and the loop would spin.
         self.sleep(min(wake_at, self._grace_ends, self.next_deadline()), watch_queue=exhausted)
         return True
+
+    def _announce_stall(self) -> None:
+        """Tell the reader of stdout if no item can be acked until it reads more."""
+        with contextlib.suppress(MpqueueError):
+            stats = self.queue.stats()
+            if self.output.full or not stats.ready_items + stats.delayed_items:
+                self.output.announce_stall(self.queue.uuid, progress_of(stats))
+
+    def must_refuse_put(self, max_jobs: int) -> bool:
+        """Return whether every job waits for space in the queue and no other job can start."""
+        if self.stopping and self.policy.grace is not None:
+            # Let the puts keep waiting. When the grace period ends, the jobs are stopped without
+            # using up an attempt. A job whose put raised Full now would use one up.
+            return False
+        # If stats() fails, ignore the error. The job's own put will report it.
+        with contextlib.suppress(MpqueueError):
+            stats, busy = self.queue.stats(), self.busy()
+            progress = progress_of(stats)
+            has_spare = len(busy) < max_jobs and not self.stopping
+            can_start = has_spare and stats.ready_items + stats.delayed_items > 0
+            can_ack = stats.reserved_items > self.blocked_items()
+            if not (can_start or can_ack) and all(each.blocked_at == progress for each in busy):
+                # Refuse only one put. Its job may now end and free space for the others.
+                for each in busy:
+                    each.blocked_at = None
+                return True
+        return False
+
+    def blocked_items(self) -> int:
+        """Return the number of items in flight that cannot be settled until a running job ends."""
+        return len(self.busy())
 
     def _awaits_output(self, now: float) -> bool:
         """Ack the jobs whose output was delivered, and return whether to wait for the others."""

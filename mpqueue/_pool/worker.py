@@ -50,7 +50,8 @@ class Worker(Child):
         try:
             if capture:
                 end.marker = os.urandom(16)
-                self.stdout = Capture(end.marker)
+                secret = str(application.queue.options.codec).endswith("+aes")
+                self.stdout = Capture(secret, end.marker)
                 end.stdout = Connection(self.stdout.writing, readable=False)
             method = context.get_start_method()
             inherited, shared = output.before_fork() if method == "fork" else ([], [])
@@ -94,8 +95,6 @@ class Worker(Child):
         self.working = False
         """Whether the process has a batch that it has not yet reported as finished."""
         self.sent_at = 0.0
-        self.blocked_at: int | None = None
-        """The value of progress_of() when the running job last reported a blocked put."""
         self.recalled = False
         """Whether the jobs that had not started were taken out of the batch."""
 

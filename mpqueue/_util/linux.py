@@ -133,6 +133,9 @@ def anonymous_file(name: str) -> int:
     """Create a file without a path, in memory if possible, and return its descriptor."""
     if hasattr(os, "memfd_create"):  # Some builds of Python lack it, such as those of conda-forge.
         return os.memfd_create(name)
+    create, mfd_cloexec = getattr(_libc(), "memfd_create", None), 1
+    if create and (descriptor := int(create(name.encode(), mfd_cloexec))) >= 0:
+        return descriptor
     import tempfile
 
     with tempfile.TemporaryFile(prefix=name) as file:

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import fcntl
 import io
 import math
-import os
 import sys
 import time
 from typing import BinaryIO
 
 import mpqueue
-from mpqueue._util import linux, progress
+from mpqueue._util import progress
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
@@ -100,7 +98,7 @@ def run(args: argparse.Namespace) -> int:
             "--jsonl and --frame write decrypted items that `import` would store as plaintext; use "
             "`mpqueue export` to copy items to another queue, or pass --allow-plaintext"
         )
-    if _would_extend_partial_item(args.format):
+    if output.would_extend_partial_item(args.format):
         raise exit_codes.UsageError(
             "the file on stdout does not end with a complete item, so the next item would be "
             "unreadable; no item was removed. If an earlier `get` was killed, its incomplete item "
@@ -138,27 +136,6 @@ def run(args: argparse.Namespace) -> int:
             total = writer.done + len(queue)
             progress.report("Getting items", writer.done, min(total, limit or total))
         return writer.end(exit_codes.OK)
-
-
-def _would_extend_partial_item(form: str) -> bool:
-    """Return whether stdout appends to a file that ends inside an item of the format `form`."""
-    descriptor = sys.stdout.fileno()
-    if not (output.stdout_is_file() and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND):
-        return False
-    # The file cannot be checked if it is not readable.
-    with contextlib.suppress(OSError), linux.reopen_for_reading(descriptor) as file:
-        size = file.seek(0, os.SEEK_END)
-        if form == "u32":
-            end = file.seek(0)
-            while end < size:
-                end = file.seek(end + 4 + int.from_bytes(file.read(4), "little"))
-            complete = end == size
-        else:
-            file.seek(max(size - 1, 0))
-            complete = file.read(1) in (b"", pipe_format.ENDINGS[form])
-        # If the file has grown, another process was in the middle of a write.
-        return not complete and os.fstat(descriptor).st_size == size
-    return False
 
 
 class _ItemWriter:

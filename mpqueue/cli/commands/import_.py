@@ -106,6 +106,8 @@ def run(args: argparse.Namespace) -> int:
             allowed = args.allow_plaintext or args.key_file is not None
             options, batches = framing.options_for(batches, allowed)
             defaults |= options
+    if not args.allow_plaintext:
+        key_file.require_key_in_job(args)
     with (
         progress_bar.shown(),
         key_file.open_or_create(args.path, args.key_file, **defaults) as queue,

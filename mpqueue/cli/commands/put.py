@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import mpqueue
-from mpqueue._core import retries
+from mpqueue._core import retries, stdlib_compat
 from mpqueue._model.extension import KEY_MAX
+from mpqueue._util import blocked_puts
 from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
@@ -197,6 +198,8 @@ def run(args: argparse.Namespace) -> int:
             "--file puts a whole file as one item and cannot be combined with a format option; "
             "to split the file into items, redirect it to stdin"
         )
+    key_file.require_key_in_job(args)
+    stdlib_compat.pool_is_deadlocked = _is_deadlocked
     headers = _headers(args.header)
     key_from, key = _keys(args)
     form = args.format or "lines"
@@ -254,6 +257,12 @@ def run(args: argparse.Namespace) -> int:
     if writer.dropped:
         output.report(f"{count(writer.dropped, 'item', 'were')} dropped: {args.path} was full")
     return exit_codes.OK
+
+
+def _is_deadlocked(queue: mpqueue.Queue, progress: int) -> bool:
+    """Return whether the queue's consumer is waiting for this process to read stdin or to exit."""
+    stalled = pipe_format.is_stalled(0, queue.uuid, progress)
+    return stalled or blocked_puts.is_deadlocked(queue, progress)
 
 
 def _uuids(path: Path) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +18,8 @@ from mpqueue._core.consumer import Item
 from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items
 from mpqueue._pool.monitor import OutputRelay
-from mpqueue.cli.support.output import append_to_stdout
+from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.output import append_to_stdout, would_extend_partial_item
 
 _CHUNK = 1 << 20
 
@@ -43,7 +45,9 @@ class FileRelay(OutputRelay):
         self._written: list[Item[Any]] = []
         self._unwritten: list[Items] = []
         self._dirty = False
-        self._write_error: OSError | None = None
+        self._write_error: Exception | None = None
+        # A file that is shared with stderr can end with an unfinished progress message.
+        self._check_end = not os.path.sameopenfile(descriptor, 2)
         # A failed sync is permanent, because a later one can succeed although data was lost.
         self._sync_error: OSError | None = None
 
@@ -56,8 +60,11 @@ class FileRelay(OutputRelay):
             return
         if self._write_error is None:
             try:
+                if self._check_end:
+                    self._check_end = False
+                    _refuse_partial_line(outputs[0])
                 append_to_stdout(_chunks(outputs))
-            except OSError as error:
+            except (OSError, UsageError) as error:
                 self._write_error = error
             else:
                 self._written += items
@@ -102,6 +109,24 @@ class FileRelay(OutputRelay):
         except (OSError, subprocess.CalledProcessError) as error:
             cause = error.strerror if isinstance(error, OSError) else "the copying process failed"
             self._report(f"cannot copy the output of a job's background process: {cause}")
+
+
+def _refuse_partial_line(output: JobOutput) -> None:
+    """Raise UsageError if `output` consists of lines and the file ends inside a line.
+
+    Only a job's output shows the format. A file in another format can end with any byte.
+    """
+    binary = re.search(rb"[\x00-\x08\xf8-\xff]", output.read(0, _CHUNK))
+    if (
+        not binary
+        and output.read(output.size - 1, 1) == b"\n"
+        and would_extend_partial_item("lines")
+    ):
+        raise UsageError(
+            "the file on stdout ends with an incomplete line, so nothing was appended. If an "
+            "earlier run was killed, the item that it was writing is still queued. Remove or "
+            "complete that line, or write to another file"
+        )
 
 
 def _chunks(outputs: Sequence[JobOutput]) -> Iterator[bytes]:

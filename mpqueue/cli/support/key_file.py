@@ -23,6 +23,8 @@ from mpqueue.exceptions import CodecError, KeyMismatch
 if TYPE_CHECKING:
     from mpqueue.reader import Inspection, QueueRecord
 
+_DECRYPTED = "MPQUEUE_DECRYPTED"
+
 
 def _file_name(text: str) -> str:
     if not text:  # An unset shell variable must not turn encryption off.
@@ -47,7 +49,7 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-plaintext",
         action="store_true",
-        help="for an encrypted queue, allow piping the output of jobs into an unencrypted queue",
+        help="for an encrypted queue, allow storing the output of jobs in an unencrypted queue",
     )
 
 
@@ -55,6 +57,22 @@ def protect_stdout(args: argparse.Namespace) -> None:
     """Keep a `put` or `import` that reads stdout from storing decrypted data as plaintext."""
     if args.key_file and not args.allow_plaintext and (reader := stdout_pipe.Reader()).is_pipe:
         pipe_format.announce_decrypted(reader.descriptor)
+
+
+def protect_jobs(args: argparse.Namespace) -> None:
+    """Like `protect_stdout`, but also cover a `put` or `import` that a job runs."""
+    protect_stdout(args)
+    if args.key_file and not args.allow_plaintext:
+        os.environ[_DECRYPTED] = "1"
+
+
+def require_key_in_job(args: argparse.Namespace) -> None:
+    """Raise UsageError if this process has no key and belongs to a job of an encrypted queue."""
+    if args.key_file is None and os.environ.get(_DECRYPTED):
+        raise exit_codes.UsageError(
+            f"{args.path}: a job of an encrypted queue must not store plaintext; use an encrypted "
+            "queue and --key-file, or pass --allow-plaintext to `mpqueue exec` or `mpqueue work`"
+        )
 
 
 def check(path: str, name: str, key_file: str | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import json
 import os
 import re
@@ -13,6 +14,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, TextIO
 
+from mpqueue._util import linux
+from mpqueue.cli.support import pipe_format
 from mpqueue.cli.support.exit_codes import UsageError
 
 _status_shown = False
@@ -126,6 +129,27 @@ def append_to_stdout(chunks: Iterable[bytes]) -> None:
                 "part before appending to the file"
             )
         raise
+
+
+def would_extend_partial_item(form: str) -> bool:
+    """Return whether stdout appends to a file that ends inside an item of the format `form`."""
+    descriptor = sys.stdout.fileno()
+    if not (stdout_is_file() and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND):
+        return False
+    # The file cannot be checked if it is not readable.
+    with contextlib.suppress(OSError), linux.reopen_for_reading(descriptor) as file:
+        size = file.seek(0, os.SEEK_END)
+        if form == "u32":
+            end = file.seek(0)
+            while end < size:
+                end = file.seek(end + 4 + int.from_bytes(file.read(4), "little"))
+            complete = end == size
+        else:
+            file.seek(max(size - 1, 0))
+            complete = file.read(1) in (b"", pipe_format.ENDINGS[form])
+        # If the file has grown, another process was in the middle of a write.
+        return not complete and os.fstat(descriptor).st_size == size
+    return False
 
 
 def stdout_is_file() -> bool:

@@ -33,6 +33,9 @@ JOBS = "jobs"
 WITHOUT_HEADERS = "without headers"
 """The format of an item that has headers, if only its body is written."""
 
+BINARY = "binary"
+"""The format of a job's output that is a binary value, in which a separator has no meaning."""
+
 OWN_ITEM = (
     "comes from this queue, so --key-from could drop it as a duplicate of itself "
     "(use `mpqueue import`)"
@@ -41,13 +44,14 @@ OWN_ITEM = (
 ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
-_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS)
+_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS, BINARY)
 _READ_FORMATS = (*_OPTIONS, "full", "file")
 # The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
 # lock.
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_STALLS = 1 << 58
 _DECRYPTED = 1 << 59
 _NAMES = 1 << 60
 _NAME_MAX = 256
@@ -69,6 +73,18 @@ def announce_source(descriptor: int, uuid: str) -> None:
 def comes_from(descriptor: int, uuid: str) -> bool:
     """Return whether `get` writes the items of the queue `uuid` to the pipe."""
     return _locked(descriptor, _SOURCES + int(uuid[:12], 16), 1)
+
+
+def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
+    """Announce that the queue `uuid` stays at this progress_of() value until the pipe is read."""
+    with contextlib.suppress(OSError):
+        fcntl.lockf(descriptor, fcntl.LOCK_UN, _STALLS, _STALLS)
+    _lock(descriptor, _STALLS + int(uuid[:12], 16) + progress)
+
+
+def is_stalled(descriptor: int, uuid: str, progress: int) -> bool:
+    """Return whether the writer of the pipe has called announce_stall() with these values."""
+    return _locked(descriptor, _STALLS + int(uuid[:12], 16) + progress, 1)
 
 
 def announce_decrypted(descriptor: int) -> None:
@@ -151,6 +167,7 @@ def check(descriptor: int, form: str) -> None:
         return
     for index, written in enumerate(_FORMATS):
         readable = written == form or (written == JOBS and form != "file")
+        readable |= written == BINARY and form not in ENDINGS
         if not readable and _announced(descriptor, index, 1):
             raise UsageError(f"{_problem(written, form)}. The unread items stay in their queue")
 
@@ -183,6 +200,11 @@ def _problem(written: str, form: str) -> str:
         return (
             "the item from `mpqueue get` has headers, which this format would lose; use `mpqueue "
             "get --jsonl | mpqueue import`, or `mpqueue exec PATH -- cat` to move only the bodies"
+        )
+    if written == BINARY:
+        return (
+            "the output of `mpqueue exec` is binary and could be split; pass --frame u32 to both "
+            "commands, or store it in the job with `mpqueue put --file`"
         )
     if written == AMBIGUOUS:
         return (

@@ -82,6 +82,7 @@ def chunks(
 
         jobs, ending = pipe_format.carries_jobs(descriptor), pipe_format.ENDINGS.get(form)
         kept = b""  # The bytes that were yielded and are still in the pipe.
+        has_ending = False
         while True:
             try:
                 if not kept or (data := stream.peek_beyond(len(kept))) is None:
@@ -101,12 +102,18 @@ def chunks(
                 break
             jobs = jobs or pipe_format.carries_jobs(descriptor)
             pipe_format.check(descriptor, form)
+            has_ending = has_ending or bool(ending and ending in data)
             yield data[len(kept) :]
             # A socket may carry messages, and reading part of a message discards the rest.
             end = max(0, len(data) - incomplete()) if stat.S_ISFIFO(mode) else len(data)
             remove(data[:end])
             kept = data[end:]
         if ending and incomplete() and not jobs:
+            if has_ending and "MPQUEUE_EXEC" in os.environ:
+                report(
+                    "warning: only the last item has no separator, so it may be truncated; to "
+                    "store only complete output, use `mpqueue exec A -- FILTER | mpqueue put B`"
+                )
             yield ending  # Let the caller store the last item before it is removed.
         remove(kept)
         if ending and incomplete():

@@ -101,6 +101,9 @@ class StdoutRelay(OutputRelay):
             self._report("waiting for stdout to be read, because only then are items acked")
         return ()
 
+    def announce_stall(self, uuid: str, progress: int) -> None:
+        pipe_format.announce_stall(self._reader.descriptor, uuid, progress)
+
     def abandon(self) -> Items:
         awaiting = [item for _, items in (*self._sent, *self._pending) for item in items]
         self._sent.clear()

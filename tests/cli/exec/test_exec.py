@@ -344,14 +344,11 @@ def test_the_path_may_come_from_the_environment(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("status", [126, 127])
-def test_unrunnable_command_stops_the_worker_without_using_an_attempt(
-    rig: Rig, status: int
-) -> None:
-    rig.q.put_many([b"x"] * 3)
-    stderr = rig.run("--", "sh", "-c", f"echo $MPQUEUE_SEQ >>ran; exit {status}", code=2)
-    assert rig.lines("ran") == ["1"]
-    assert f"exit status {status}, which means that it cannot be run; item 1 stays" in stderr
-    _assert_still_queued(rig)
+def test_an_unrunnable_item_does_not_block_the_others(rig: Rig, status: int) -> None:
+    rig.q.put_many([b"exit %d" % status, b"echo ok >ran"])
+    rig.run("--max-attempts=2", "--", "sh", code=9)
+    assert rig.lines("ran") == ["ok"]
+    assert rig.dead_letters() == [(b"exit %d" % status, f"exit status {status}", 2)]
 
 
 def test_deleted_command_stops_the_worker_without_using_an_attempt(rig: Rig) -> None:

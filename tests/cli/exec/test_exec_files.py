@@ -40,7 +40,7 @@ def test_a_full_file_keeps_the_item_and_none_of_its_output(rig: Rig) -> None:
     rig.q.put_many([b"one", b"two"])
     with (rig.where / "out").open("a+b") as out:
         os.unlink(out.name)
-        start = out.truncate((1 << 30) - 6)
+        start = out.truncate((1 << 30) - 7) + os.write(out.fileno(), b"\n")
         options = {"stdout": out, "preexec_fn": _limit_file_size}
         rig.run("--max-attempts=1", "--", "cat", code=74, **options)
         assert os.pread(out.fileno(), 10, start) == b"one\n"

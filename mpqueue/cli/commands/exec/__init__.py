@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import shutil
 
+from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.runner import BATCH_MAX, RelayMonitor, Runner
 from mpqueue.cli.formats import framing
@@ -35,7 +36,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         metavar="CMD",
         nargs="*",
         help="command to run with the item on stdin. Exit status 0 acks the item, 75 retries it "
-        "without counting an attempt, 65 or 100 dead-letters it, and 126 or 127 stops exec. Any "
+        "without counting an attempt, and 65 or 100 dead-letters it. Any "
         "other status is a failed attempt",
     )
     arguments.add_count(
@@ -90,14 +91,15 @@ def run(args: argparse.Namespace) -> int:
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
     supervision.break_unwritable_stdout()
-    key_file.protect_stdout(args)
+    key_file.protect_jobs(args)
     monitor = RelayMonitor()
     with (
         contextlib.closing(monitor.relay),
         key_file.open_queue(args.path, args.key_file) as queue,
         ProcessReaper() as reaper,
+        contextlib.closing(blocked_puts.Listener(queue.uuid)) as blocked,
     ):
-        runner = Runner(args, queue, monitor, reaper)
+        runner = Runner(args, queue, monitor, reaper, blocked)
         runner.run()
     if runner.error is not None:
         raise runner.error

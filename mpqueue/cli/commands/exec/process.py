@@ -16,7 +16,7 @@ import mpqueue
 from mpqueue._pool.capture import Capture
 from mpqueue._pool.monitor import OutputRelay
 from mpqueue._pool.supervisor import Child
-from mpqueue._util import linux
+from mpqueue._util import blocked_puts, linux
 from mpqueue._util.process_reaper import RUN_ID_VARIABLE, ProcessReaper
 from mpqueue.cli.commands.exec.batch_pipe import BatchPipe
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
@@ -75,14 +75,18 @@ class Command(Child):
         relay: StderrRelay,
         output: OutputRelay,
         watch_input: bool,
+        secret: bool,
     ) -> None:
         """Start the process, or raise OSError.
 
         `data` is the input for a single item, or a list with the input for each item of a batch.
         `watch_input` enables `ignored_input`, which costs a descriptor.
+        `secret` keeps the output in memory.
         """
         self.items = items
         self._reaper = reaper
+        self.token = environ[blocked_puts.VARIABLE]
+        self.put_refused = False
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""
         self.ignored_input = False
@@ -100,7 +104,7 @@ class Command(Child):
             opened.callback(os.close, self.pipe.writing)
             on_failure.callback(relay.close_pipe, self.pipe)
             if output.captures:
-                self.stdout = Capture()
+                self.stdout = Capture(secret)
                 opened.callback(os.close, self.stdout.writing)
                 on_failure.callback(self.stdout.close)
             if isinstance(data, list):

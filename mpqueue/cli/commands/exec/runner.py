@@ -10,25 +10,30 @@ the batch, and counts a failure only against an item that fails on its own.
 from __future__ import annotations
 
 import argparse
+import codecs
 import errno
 import math
 import os
 import re
+import select
 import signal
 import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
 import mpqueue
+from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.deliveries import Items, describe
 from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
+from mpqueue._util import blocked_puts
 from mpqueue._util.process_reaper import ProcessReaper
 from mpqueue.cli.commands.exec.process import Command, base_environment, item_environment
 from mpqueue.cli.commands.exec.stderr_relay import StderrRelay
 from mpqueue.cli.formats import framing
-from mpqueue.cli.support import exit_codes, key_file, output, queues
+from mpqueue.cli.support import exit_codes, key_file, output, pipe_format, queues
+from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.supervision import ServiceMonitor
 from mpqueue.exceptions import CodecError
 
@@ -38,7 +43,6 @@ _REPORT_AFTER_S = 5.0
 
 RETRY = (os.EX_TEMPFAIL,)
 REJECT = (os.EX_DATAERR, 100)
-CANNOT_RUN = (126, 127)
 _NOT_STARTED = (errno.ENOENT, errno.EACCES, errno.ENOEXEC, errno.ENOTDIR, errno.EISDIR)
 _BINARY_CODEC = re.compile(r"^(msgpack|numpy|unsafe-pickle)\b|\+zstd\b")
 _CONTROL = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")  # Text does not use these characters.
@@ -78,6 +82,7 @@ class Runner(Supervisor):
         queue: mpqueue.Queue,
         monitor: RelayMonitor,
         reaper: ProcessReaper,
+        blocked: blocked_puts.Listener,
     ) -> None:
         policy = Policy(
             max_attempts=args.max_attempts,
@@ -91,11 +96,13 @@ class Runner(Supervisor):
         super().__init__(queue, policy, monitor, Shutdown(signal.SIGCHLD))
         self._args = args
         self._reaper = reaper
+        self._blocked = blocked
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
+        self._binary_codec = bool(_BINARY_CODEC.search(str(queue.options.codec)))
         # The format of stdin. "text" is like "lines", but never alters a body that is not text.
-        raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
+        raw = args.raw or self._binary_codec
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
@@ -107,9 +114,23 @@ class Runner(Supervisor):
 
     def poll_targets(self) -> Iterable[PollTarget]:
         yield from self._relay.poll_targets()
+        if socket := self._blocked.socket:
+            yield socket.fileno(), select.POLLIN, lambda: self._blocked.answer(self._refuses_put)
         for command in self._running.values():
             if command.stdout:
                 yield from command.stdout.poll_targets()
+
+    def blocked_items(self) -> int:
+        return sum(len(each.items) for each in self.busy()) + sum(map(len, self._batches))
+
+    def _refuses_put(self, token: bytes, progress: int) -> bool:
+        for command in self.busy():
+            if command.token == token:
+                command.blocked_at = progress
+                if self.must_refuse_put(self._args.jobs):
+                    command.put_refused = True
+                    return True
+        return False
 
     def next_deadline(self) -> float:
         reports = [each.exited_at for each in self._running.values() if not each.reported]
@@ -174,7 +195,7 @@ class Runner(Supervisor):
         else:
             variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
         parts = self._input(bodies)
-        environ = {**self._environ, **variables}
+        environ = {**self._environ, **variables, blocked_puts.VARIABLE: self._blocked.new_token()}
         self.deliveries.begin(items)
         try:
             command = Command(
@@ -186,6 +207,7 @@ class Runner(Supervisor):
                 self._relay,
                 self.output,
                 watch_input=self._watched is None,
+                secret=self._args.key_file is not None,
             )
         except OSError as error:
             self._could_not_start(items, error)
@@ -268,7 +290,15 @@ class Runner(Supervisor):
     def _settle(self, command: Command, code: int) -> None:
         items, cause = command.items, self.describe_exit(command, code)
         outputs = command.stdout.finish() if command.stdout else []
+        if code == 0 and command.put_refused:  # A shell script ignores failures by default.
+            code, cause = 1, "its put into the full queue was refused"
         if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
+            if (
+                outputs
+                and isinstance(self.output, StdoutRelay)
+                and self._is_binary(items[0], outputs[0])
+            ):
+                pipe_format.announce(1, pipe_format.BINARY)
             self.deliveries.ack(items, outputs)
             if command.stdout:
                 command.stdout.close(self.output.adopt)
@@ -302,11 +332,26 @@ class Runner(Supervisor):
             self.deliveries.postpone(items, None, cause)
         elif code in REJECT and len(items) == 1:
             self.deliveries.reject(items[0], _failure_reason(cause, command.pipe.tail), cause)
-        elif code in CANNOT_RUN:
-            text = f"{self._args.command[0]}: {cause}, which means that it cannot be run"
-            self._refuse_command(items, text)
         else:
             self._handle_failure(items, cause, command.pipe.tail)
+
+    def _is_binary(self, item: mpqueue.Item, result: JobOutput) -> bool:
+        """Return whether a command has copied a binary body, or converted it to binary output."""
+        if self._format not in ("raw", "text") or not (
+            self._binary_codec or _format_of(item.value) == "raw"
+        ):
+            return False
+        try:
+            start = result.read(0, 1 << 16)
+            if result.size == len(item.value) and start == item.value[: len(start)]:
+                return True
+            if result.read(result.size - 1, 1) not in framing.SEPARATORS.values():
+                codecs.utf_8_decode(start)  # This accepts an incomplete last character.
+        except UnicodeDecodeError:
+            return True
+        except OSError:  # The relay reports this error.
+            pass
+        return False
 
     def _handle_failure(self, items: Items, cause: str, tail: bytes) -> None:
         """Handle a failed command: retry or dead-letter a single item, or retry a batch in halves.

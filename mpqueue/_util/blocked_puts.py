@@ -1,0 +1,63 @@
+"""Let a command of `mpqueue exec` ask whether its put into the same queue would wait forever.
+
+Commands inherit no descriptors from `exec`, so they send a datagram to an abstract Unix socket. An
+environment variable holds a token of the form "QUEUE_UUID.RUN:JOB", where the part before the colon
+is the socket's name. Any local user can see that name, but cannot guess the random JOB.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import os
+from collections.abc import Callable
+from typing import Any
+
+VARIABLE = b"MPQUEUE_EXEC_JOB"
+_REPLY_TIMEOUT_S = 1.0
+
+
+def is_deadlocked(queue: Any, progress: int) -> bool:
+    """Report that a put into `queue` is blocked, and return whether `exec` has refused it."""
+    token = os.environb.get(VARIABLE, b"")
+    if token.startswith(queue.uuid.encode()):
+        with contextlib.suppress(OSError), contextlib.closing(_open(b"")) as connection:
+            connection.settimeout(_REPLY_TIMEOUT_S)
+            connection.connect(b"\0" + token.partition(b":")[0])
+            connection.send(progress.to_bytes(8) + token)
+            return connection.recv(1) == b"1"
+    return False
+
+
+def _open(address: bytes) -> _socket.socket:
+    connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
+    connection.setblocking(False)
+    connection.bind(address)  # The kernel replaces an empty address with an unused one.
+    return connection
+
+
+class Listener:
+    """The socket of `exec`. If a sandbox forbids it, deadlocks are not detected."""
+
+    def __init__(self, uuid: str) -> None:
+        self._name = f"{uuid}.{os.urandom(8).hex()}"
+        self.socket: _socket.socket | None = None
+        with contextlib.suppress(OSError):
+            self.socket = _open(b"\0" + self._name.encode())
+
+    def new_token(self) -> bytes:
+        """Return the value of VARIABLE for a new command."""
+        return f"{self._name}:{os.urandom(8).hex()}".encode()
+
+    def answer(self, refuses: Callable[[bytes, int], bool]) -> None:
+        """Answer one report with the result of `refuses(token, progress)`."""
+        assert self.socket is not None
+        with contextlib.suppress(OSError):
+            data, sender = self.socket.recvfrom(256)
+            if sender:
+                self.socket.sendto(b"%d" % refuses(data[8:], int.from_bytes(data[:8])), sender)
+
+    def close(self) -> None:
+        """Close the socket."""
+        if self.socket is not None:
+            self.socket.close()

@@ -1,0 +1,113 @@
+"""The output and the puts of jobs are not lost, split, exposed or left waiting forever."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import mpqueue
+
+MPQUEUE = f"{shlex.quote(sys.executable)} -P -m mpqueue"
+EXEC = f"{MPQUEUE} exec q --until-empty --max-attempts=1"
+WORK = f"{MPQUEUE} work q jobs:run --until-empty --max-attempts=1 -j1"
+PUT = f"{MPQUEUE} put"
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+
+
+def _fill(*values: object, **options: object) -> None:
+    with mpqueue.Queue("q", **options) as queue:
+        queue.put_many(values)
+
+
+def _shell(script: str) -> str:
+    return subprocess.run(script, shell=True, stderr=subprocess.PIPE, text=True).stderr
+
+
+def _counts(path: str = "q") -> tuple[int, int]:
+    with mpqueue.Queue(path, raw=True) as queue:
+        return len(queue), len(queue.dead)
+
+
+@pytest.mark.parametrize("method", ["spawn", "fork"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "ctypes.CDLL(None).puts(value)",
+        "sys.stdout.reconfigure(encoding='utf-8'); print(int(value))",
+        "print(int(value), file=wrapper())",
+    ],
+)
+def test_buffered_output_belongs_to_its_job(statement: str, method: str) -> None:
+    Path("jobs.py").write_text(
+        "import ctypes, functools, io, sys\n"
+        "wrapper = functools.cache(lambda: io.TextIOWrapper(sys.stdout.buffer))\n"
+        f"def run(value): {statement}; assert value != b'2'"
+    )
+    _fill(b"1", b"2", b"3")
+    _shell(f"{WORK} --start-method {method} >out")
+    assert Path("out").read_text() == "1\n3\n"
+
+
+def test_sys_exit_fails_with_a_remedy() -> None:
+    Path("jobs.py").write_text("def run(value): raise SystemExit(0)")
+    _fill(b"1")
+    assert "standalone_mode=False" in _shell(WORK)
+    assert _counts() == (0, 1)
+
+
+@pytest.mark.parametrize("command", [f"{EXEC} -- cat", WORK], ids=["exec", "work"])
+def test_only_lines_are_refused_after_a_partial_line(command: str) -> None:
+    Path("jobs.py").write_text("run = print")
+    _fill(b"1")
+    assert "incomplete line" in _shell(f"printf part >out; {command} >>out")
+    _shell(f"{EXEC} --raw -- cat >>out")
+    assert Path("out").read_text() == "part1"
+
+
+def test_a_job_is_warned_of_a_truncated_line() -> None:
+    _fill(b"one\ntw", b"one", b"one\n")
+    assert _shell(f'{EXEC} --raw -- sh -c "cat | {PUT} b"').count("may be truncated") == 1
+
+
+def test_a_deadlocked_put_fails_one_job() -> None:
+    _fill(*[f"echo true | {PUT} q; true".encode()] * 2, capacity=2)
+    assert "would wait forever" in _shell(f"{EXEC} -j2 -- sh")
+    assert _counts() == (0, 1)
+
+
+def test_a_deadlocked_pipeline_exits() -> None:
+    _fill(b"1", b"2", capacity=2)
+    assert "would wait forever" in _shell(f"{EXEC} -- cat | {PUT} q")
+    assert _counts() == (2, 0)
+
+
+def test_jobs_of_an_encrypted_queue_store_no_plaintext() -> None:
+    pytest.importorskip("cryptography")
+    _shell(f"umask 077; echo 1 {bytes(range(32)).hex()} >key; echo secret | {PUT} q --key-file key")
+    job = f"seq 300000; ls -l /proc/\\$PPID/fd >open; {PUT} b"
+    assert "--allow-plaintext" in _shell(f'{EXEC} --key-file key -- sh -c "{job}" >out')
+    assert not Path("b").exists()
+    assert "memfd:mpqueue-output" in Path("open").read_text()
+    _shell(f"echo x | {PUT} q --key-file key; {EXEC} --key-file key --allow-plaintext -- {PUT} b")
+    assert _counts("b") == (1, 0)
+
+
+@pytest.mark.parametrize("correct", ["-- wc -c | {} b", "--frame u32 -- cat | {} b --frame u32"])
+def test_binary_bodies_are_not_split(correct: str) -> None:
+    _fill(10, {"a": 10, "b": 2}, codec="msgpack")
+    assert "--frame u32" in _shell(f"{EXEC} -- cat | {PUT} b")
+    _shell(f"{EXEC} {correct.format(PUT)}")
+    assert (_counts(), _counts("b")) == ((0, 0), (2, 0))
+
+
+def test_a_backup_is_described_clearly() -> None:
+    _fill(b"1")
+    text = _shell(f"({MPQUEUE} backup q b; {MPQUEUE} verify b; {MPQUEUE} repair b) >&2")
+    assert "normal for a backup" in text and "items and dead letters" in text
