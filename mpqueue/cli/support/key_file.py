@@ -70,8 +70,8 @@ def require_key_in_job(args: argparse.Namespace) -> None:
     """Raise UsageError if this process has no key and belongs to a job of an encrypted queue."""
     if args.key_file is None and os.environ.get(_DECRYPTED):
         raise exit_codes.UsageError(
-            f"{args.path}: a job of an encrypted queue must not store plaintext; use an encrypted "
-            "queue and --key-file, or pass --allow-plaintext to `mpqueue exec` or `mpqueue work`"
+            f"{args.path}: data from a job of an encrypted queue would be stored as plaintext; use "
+            "an encrypted queue and --key-file, or pass --allow-plaintext to `exec` or `work`"
         )
 
 

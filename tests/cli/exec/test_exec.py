@@ -102,6 +102,7 @@ def test_environment_describes_only_the_current_item(rig: Rig) -> None:
         line.split("=", 1) for line in (rig.where / "env").read_text().split("\0") if line
     )
     assert (environment["OTHER"], len(environment.pop("MPQUEUE_EXEC"))) == ("kept", 32)
+    assert environment.pop("MPQUEUE_EXEC_JOB").startswith(rig.q.uuid)
     assert {name: value for name, value in environment.items() if name.startswith("MPQUEUE_")} == {
         "MPQUEUE_ID": record.id,
         "MPQUEUE_SEQ": "1",

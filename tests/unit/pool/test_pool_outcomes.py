@@ -249,15 +249,16 @@ def test_one_put_raises_if_every_job_waits_for_space(rig: Rig) -> None:
 
 
 def test_a_put_waits_for_a_slow_job(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    check, checks = Scheduler._break_deadlock, []
+    check, checks = Scheduler.must_refuse_put, []
 
-    def count(*arguments: Any) -> None:
-        check(*arguments)
+    def count(*arguments: Any) -> bool:
+        refused = check(*arguments)
         checks.append(rig.attempts())
         if sum(0 in started for started in checks) == 2:
             rig.blocked().close()
+        return refused
 
-    monkeypatch.setattr(Scheduler, "_break_deadlock", count)
+    monkeypatch.setattr(Scheduler, "must_refuse_put", count)
     rig.q.set_options(capacity=2)
     rig.put("block", "put")
     assert rig.run(max_attempts=1) == mpqueue.Summary(done=3)
