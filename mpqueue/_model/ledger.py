@@ -257,6 +257,18 @@ class Ledger:
         spans = self.spans[self._overlap(after, until)]
         return [part for span in spans for part in span.clip(after, until)]
 
+    def between_seqs(self, start: Position, end: Position, after: int, until: int) -> list[Span]:
+        """Return the contents in (start, end] whose sequence numbers are in (after, until]."""
+        return self.between(max(start, self._locate(after)), min(end, self._locate(until)))
+
+    def _locate(self, seq: int) -> Position:
+        """Return a position that separates the records up to `seq` from the later ones."""
+        index = bisect_right(self.spans, seq, key=lambda span: span.first & _SEQ_MASK)
+        if not index:
+            return 0
+        first, last, *_ = self.spans[index - 1]
+        return last if seq >= last & _SEQ_MASK else first & ~_SEQ_MASK | seq
+
     def count_missing(self, sink: Position) -> int:
         """Return an upper bound on the confirmed records that a sink with this offset lacks."""
         return _count(self.between(sink, self.confirmed)) if sink < self.confirmed else 0

@@ -113,6 +113,7 @@ class Forwarder:
     """The number of times that corrupt data in the queue was skipped. Like `lost`, it includes the
     earlier events that no forwarder has reported."""
 
+    _verified = False  # Whether the last run() ended with a successful check of the sink.
     _restored = False  # Whether check() found that the next run must decide to trust a backup.
     # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
     # always treated as one of them. After any other exception, the count stays in the state file,
@@ -208,7 +209,7 @@ class Forwarder:
                 to move a delayed item that is due or to dead-letter a rejected item.
             Poisoned: The queue is poisoned, and all deliverable items have been sent.
         """
-        self._heartbeat = heartbeat
+        self._heartbeat, self._verified = heartbeat, False
         with self._queue.consumer(wait=self._wait) as consumer:
             file = self._open_state()
             ledger = file.ledger
@@ -237,6 +238,7 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         self._forward(feed, file, once, interval)
+                    self._verified = True
                 except self._reported_after:
                     if self._connected:
                         # The interrupt may have left the state in memory half updated.
@@ -307,6 +309,7 @@ class Forwarder:
         try:
             with closing(self._sink):
                 reconciler.check()
+            self._verified = True
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
                 reconciler.save_missing(position_of(error._kept))
@@ -342,7 +345,7 @@ class Forwarder:
         reconciler = self._reconciler(file)
         while True:
             try:
-                with reconciler.remembering_discards():
+                with reconciler.saving_evidence():
                     self._connect(reconciler, file)
                     feed.sequencer.resume_after(offset_of(file.ledger.sink))
                     recent_until = time.monotonic() + _IDLE_CHECK_S
@@ -358,14 +361,14 @@ class Forwarder:
                 break
             except SinkUnavailable as error:
                 if isinstance(error, SinkChanged) and reconciler.has_connected:
-                    with reconciler.remembering_discards():
+                    with reconciler.saving_evidence():
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
                 self._sink.close()
                 self._pause(error)
                 self._heartbeat()
         if self.resent > resent:  # Do not retry, because the sink may lose the records every time.
-            with reconciler.remembering_discards():
+            with reconciler.saving_evidence():
                 reconciler.verify()
 
     def _pump(self, feed: Feed, reconciler: Reconciler, once: bool, interval: float) -> None:

@@ -42,14 +42,14 @@ from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link, find_break
 from mpqueue.forward.nats_errors import (
     FORBIDDEN,
     NO_GREETING,
-    NO_LEADER,
     NO_RESPONDER,
+    check_leader,
     count_accepted,
     sink_error,
 )
 from mpqueue.forward.nats_limits import Limits
+from mpqueue.forward.nats_losses import Removals
 from mpqueue.forward.nats_receipt import (
-    REMOVED_MODULUS,
     Receipt,
     for_stream,
     hash_created,
@@ -86,7 +86,6 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
-_DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
 _HEADERS_MAX = 65_535
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
@@ -115,6 +114,11 @@ class NatsSubject:
             raise ValueError("the URL has no host; use nats://HOST")
         if any(parts.path.strip("/") for parts in listed):
             raise ValueError("a NATS URL has no path; remove the text after the hosts")
+        if any(parts.query for parts in listed):
+            raise ValueError(
+                "a NATS URL has no options; remove the text from ? onward, and use tls://HOST for "
+                "TLS and TOKEN@HOST for a token"
+            )
         self.receipt = 0
         self._servers = [
             parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
@@ -133,6 +137,7 @@ class NatsSubject:
         self._leader = ""  # The id of the stream's leader on this connection.
         self._running: Servers
         self._limits = Limits()
+        self._removals = Removals(self._request)
         self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
         self._offered: Offset = _NO_OFFSET
@@ -254,7 +259,7 @@ class NatsSubject:
             if not self._options.create:
                 raise SinkUnavailable(
                     f"no stream matches the subject {self._subject}; pass --create to create one"
-                ) from None
+                )._with_offset(None) from None
             await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
         await self._check_settings()
 
@@ -354,24 +359,21 @@ class NatsSubject:
         body = json.dumps(arguments).encode() if arguments else b""
         return await self._js._api_request(subject, body, timeout=self._options.timeout_s)
 
-    async def _stream_info(self, **arguments: Any) -> tuple[Any, int, str, dict[str, Any]]:
+    async def _stream_info(self) -> tuple[Any, int, str, dict[str, Any]]:
         """Return the stream's description, creation time hash, leader ID and raw settings.
 
         The ID includes the time of the leader's election, so it changes at every election.
         """
-        response = await self._request("STREAM.INFO", **arguments)
+        response = await self._request("STREAM.INFO")
         settings = dict(response["config"])  # The client modifies the response when it parses it.
         cluster = response.get("cluster") or {}
         created = hash_created(response["created"])
         leader = f"{cluster.get('leader')} {cluster.get('leader_since')}"
-        found: Any = api.StreamInfo.from_response(response)
-        # Without a leader, a replica responds with its own state, which may be out of date.
-        if found.config.num_replicas > 1 and found.cluster and not found.cluster.leader:
-            raise SinkUnavailable(NO_LEADER)
-        return found, created, leader, settings
+        check_leader(response)
+        return api.StreamInfo.from_response(response), created, leader, settings
 
     def _receipt_for(self, seq: int, offset: Offset) -> int:
-        removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
+        removed = self._removals.checked
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
         running = hash_servers(self._limits.to_save(self._running.ids))
@@ -416,6 +418,12 @@ class NatsSubject:
             await self._running.await_all()  # The server that kept running may answer last.
         strict = self._may_have_lost()
         corrupt = strict and await self._find_corruption()
+        lost = await self._removals.find_loss(
+            self._state, self._created, saved.removed, not self._offset_read
+        )
+        end = self._confirmed or _NO_OFFSET
+        if lost and may_have_lost(self.receipt, end, (), self._trusts_removals):
+            strict, self._offset_read = True, False  # Check the subject as after a restart.
         last = await self._message(subject=self._subject)
         found, receipt = await self._follow_chain(last, saved, strict)
         if last and (self.receipt == NO_EVIDENCE or self._offset(last) > (found or _NO_OFFSET)):
@@ -430,7 +438,6 @@ class NatsSubject:
             return found, receipt
         self._offset_is_exact = False
         offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
-        end = self._confirmed or _NO_OFFSET
         self._repair_until = max(self._repair_until, end, found or end, self._offset(last))
         return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
 
@@ -447,7 +454,7 @@ class NatsSubject:
         await self._check_settings()
         if not unreadable:
             return False
-        first, deleted = await self._deleted()
+        first, deleted = await self._removals.deleted(self._state)
         return deleted is not None and any(seq >= first for seq in unreadable - deleted)
 
     async def _follow_chain(
@@ -519,9 +526,8 @@ class NatsSubject:
         gap = (_NO_OFFSET, 0) if corrupt else None
         if not gap and (strict or not self._readers_remove):
             doubt = strict or (restarted and saved.created and not was_drained(self.receipt, end))
-            removed = (self._state.last_seq - self._state.messages) % REMOVED_MODULUS
             read_all = undone or self.receipt == NO_EVIDENCE
-            if read_all or (doubt and removed != saved.removed):
+            if read_all or (doubt and self._removals.checked != saved.removed):
                 gap = await self._find_gap(last, strict or undone, read_all)
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
@@ -537,7 +543,7 @@ class NatsSubject:
         If `whole` is true, it also counts as a gap if the queue's first messages are missing. If
         `read_all` is true, the search does not rely on the server's list of removed messages.
         """
-        deleted = None if read_all else (await self._deleted())[1]
+        deleted = None if read_all else (await self._removals.deleted(self._state))[1]
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:
             first = await self._next_link(1)
@@ -557,20 +563,6 @@ class NatsSubject:
         if not gap and self._readers_remove and behind:
             return self._offset(last), last.seq
         return gap
-
-    async def _deleted(self) -> tuple[int, set[int] | None]:
-        """Return the stream's first sequence number and the set of removed numbers after it.
-
-        The set is None if it is too large, or if the server's list is incomplete.
-        """
-        if (self._state.num_deleted or 0) > _DELETED_MAX:
-            return self._state.first_seq, None
-        state = (await self._stream_info(deleted_details=True))[0].state
-        # NATS 2.9 lists lost messages separately, and only until its next restart.
-        listed = (*(state.deleted or ()), *((state.lost and state.lost.msgs) or ()))
-        deleted = {seq for seq in listed if state.first_seq <= seq <= state.last_seq}
-        complete = len(deleted) >= state.last_seq - state.first_seq + 1 - state.messages
-        return state.first_seq, deleted if complete else None
 
     async def _next_link(self, seq: int) -> Link | None:
         """Return the subject's first message at or after a sequence number."""
@@ -593,7 +585,7 @@ class NatsSubject:
                 "the forwarder cannot tell whether a reader removed them or the server lost them. "
                 f"This happens after a server restart{leader}, a rollback, a lowered limit, a "
                 "period with an unsafe stream setting, a replacement of the stream, or a switch to "
-                "another sink and back. "
+                "another sink and back, and if the server reports lost messages. "
                 "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
                 "to send the acked items again and count those that are no longer stored as lost"
             )

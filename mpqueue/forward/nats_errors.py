@@ -12,6 +12,7 @@ from mpqueue.forward.sink import LoginFailed, RecordRefused, SinkError, SinkRefu
 
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
+_NO_STREAM = 10059
 FORBIDDEN = "permissions violation"
 NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
 NO_GREETING = (
@@ -19,6 +20,13 @@ NO_GREETING = (
     "is a NATS client port"
 )
 NO_RESPONDER = "no stream matches the subject, or the stream has no leader"
+
+
+def check_leader(info: Any) -> None:
+    """Raise if a stream has no leader, because a replica's response may be out of date."""
+    cluster = info.get("cluster")
+    if info["config"]["num_replicas"] > 1 and cluster and not cluster.get("leader"):
+        raise SinkUnavailable(NO_LEADER)
 
 
 def count_accepted(responses: Sequence[Any]) -> int:
@@ -65,4 +73,8 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
             )
         if error.err_code == 10008:
             return SinkUnavailable(NO_LEADER)
+    if isinstance(error, js_errors.APIError) and error.description:
+        if error.err_code == _NO_STREAM:
+            return SinkUnavailable("the stream no longer exists")
+        return SinkUnavailable(f"JetStream rejected a request: {error.description}")
     return SinkUnavailable(" ".join(str(error).split()) or type(error).__name__)

@@ -58,7 +58,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
-from mpqueue.forward.postgres_hosts import Hosts, Server, connect, identify
+from mpqueue.forward.postgres_hosts import Hosts, Server, connect, find_rollback_risk, identify
 from mpqueue.forward.postgres_receipt import after_write, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -289,6 +289,7 @@ class PostgresTables:
             self._queue = self._claim(source)
             self._check_access()
             self._server, self._unverified = identify(self._session), []
+            self._rollback_risk = find_rollback_risk(self._session)
             if not self._server.cluster:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
@@ -606,7 +607,10 @@ class PostgresTables:
         try:
             yield
         except errors.UndefinedTable as error:
-            raise SinkRefused(f"{_line(error)}; pass --create to create the tables") from error
+            refusal = SinkRefused(f"{_line(error)}; pass --create to create the tables")
+            if re.search("mpq_(message|source)", error.diag.message_primary or ""):
+                refusal._with_offset(None)
+            raise refusal from error
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:

@@ -27,6 +27,22 @@ class Server(NamedTuple):
     started: object
 
 
+def find_rollback_risk(session: Any) -> str:
+    """Describe the event in which the server can lose its newest commits, or return ""."""
+    options = session.pgconn.info
+    try:
+        found = session.execute(
+            "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "
+            "OR current_setting('synchronous_commit') IN ('local', 'off')) "
+            "AND (EXISTS (SELECT FROM pg_stat_replication) "
+            "OR EXISTS (SELECT FROM pg_replication_slots) OR %s)",
+            [any(each.keyword == b"host" and b"," in (each.val or b"") for each in options)],
+        )
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError):
+        return "a failover, because the replication status cannot be read"
+    return "a failover, because replication is asynchronous" if found.rowcount else ""
+
+
 def identify(session: Any) -> Server:
     """Return the identity of the server to which a session is connected."""
     cluster = ""

@@ -91,6 +91,7 @@ _RESTORED = (
     "found that the sink had lost acked items, or may have lost them"
 )
 
+_NO_END: Position = 1 << 128
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
@@ -157,6 +158,7 @@ class Reconciler:
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
+        self._share = (0, 0)  # The range of the ledger that the open sink is known to have had.
         self._exact = True
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
@@ -193,7 +195,7 @@ class Reconciler:
         own = state
         if not has_sent:
             own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
-        last = self._open(self._queue.uuid, own)
+        last = self._open(self._queue.uuid, own, (end_of(saved), _NO_END))
         if last is not None:
             explained = self._explains(last, state)
             self._validate(last, explained)
@@ -212,7 +214,7 @@ class Reconciler:
                 # sink has some of those items, so it must be a different sink that the queue used
                 # before. The choice to skip does not apply to it.
                 _, bases, gaps = self._check_bases(state, _without_skips(saved))
-                last = self._open(self._queue.uuid, own)
+                last = self._open(self._queue.uuid, own, (end_of(bases), _NO_END))
             else:
                 self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
         unrecorded = 0
@@ -264,8 +266,9 @@ class Reconciler:
             epoch, seq = offset_of(base.position)
             inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
             may_abandon = base.name and self._acked() == "skip"
+            share = end_of(saved[: saved.index(base)]), base.position
             try:
-                position = position_of(self._open(base.uuid, inherited, base.name))
+                position = position_of(self._open(base.uuid, inherited, share, base.name))
             except SinkError as error:
                 if base.name:
                     # An outage is not specific to the former name, and must not end its checks.
@@ -377,7 +380,7 @@ class Reconciler:
         """
         saved = self._file.state
         current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
-        with self.remembering_discards() if current else nullcontext():
+        with self.saving_evidence() if current else nullcontext():
             found = self.probe()
         missing = self.count_missing(found)
         if current:
@@ -473,7 +476,7 @@ class Reconciler:
             self._apply(overtaken)
         file.save(file.state)
         file.sync()
-        self.has_connected = True
+        self.has_connected, self._share = True, (end_of(file.bases), _NO_END)
 
     def verify(self) -> None:
         """Run the sink's checks, compare its offset with the ledger, and save the receipt.
@@ -527,12 +530,16 @@ class Reconciler:
         raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
 
     @contextmanager
-    def remembering_discards(self) -> Iterator[None]:
-        """Update the saved receipts if the block fails because the sink can discard records."""
+    def saving_evidence(self) -> Iterator[None]:
+        """Save any evidence of a loss that comes with an error of the sink."""
         try:
             yield
         except SinkError as error:
             file, distrust = self._file, error._distrust
+            position = max(position_of(error._kept), self._share[0])
+            missing = self.ledger.count_missing(position) if position < self._share[1] else 0
+            if error._kept and missing > file.state.missing:
+                file.save(file.state._replace(missing=missing))
             if distrust is None:
                 raise
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
@@ -547,8 +554,13 @@ class Reconciler:
         """Make the saved confirmations durable."""
         self._file.sync()
 
-    def _open(self, uuid: str, state: State, former_name: str = "") -> Offset | None:
-        """Open the sink for the queue with this UUID, and return its sink offset."""
+    def _open(
+        self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
+    ) -> Offset | None:
+        """Open the sink for the queue with this UUID, and return its sink offset.
+
+        `share` is the range (after, until] of the positions that belong to this UUID and name.
+        """
         queue = self._queue
         renamed = not former_name and self._file.state.name not in ("", state.name)
         name, host = former_name or state.name, socket.gethostname()
@@ -557,9 +569,12 @@ class Reconciler:
         )._replace(
             acked=partial(self._choice, _SINK_IS_UNSURE),
             offered=(state.offered_epoch, state.offered_seq),
+            sent=partial(self.ledger.between_seqs, *share),
         )
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
+        saved = self._file.state
+        self._share = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
         descriptors.reserve_standard_streams()
         with self.limit():
             self._sink.close()

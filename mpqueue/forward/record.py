@@ -64,6 +64,9 @@ class Source(NamedTuple):
     delivered, or None to refuse. The result applies only to this occasion."""
     offered: Offset = (0, 0)
     """An upper bound on the offsets of the unconfirmed records that this queue may have sent."""
+    sent: Callable[[int, int], Sequence[Any]] = lambda after, until: ()
+    """For the built-in sinks only. A function that returns the ledger's entries for this UUID and
+    name whose sequence numbers are above `after` and at most `until`."""
 
 
 class Records:

@@ -15,17 +15,19 @@ would move the last id past those entries, and their loss would go unnoticed.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from redis import exceptions as errors
 
+from mpqueue._model.ledger import offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis_receipt import Receipt
+from mpqueue.forward.redis_receipt import Receipt, Sent, count_certain
 from mpqueue.forward.sink import (
     RecordRefused,
     SinkChanged,
@@ -38,6 +40,8 @@ _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
 """The settings that limit the size of a body, with their defaults."""
 _NO_ID = b"0-0"
+_PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
+_ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
 
@@ -83,7 +87,8 @@ class RedisStream:
         self._warned = False
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
-        self._key = ""
+        self._sent: Sent
+        self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
         self._body_max, self._size_setting = 0, ""
 
@@ -97,15 +102,17 @@ class RedisStream:
         self.close()
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
+        self._sent = source.sent
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
                 self._client.client_setname(f"mpqueue-forward:{source.host}:{source.name}")
             self._check_settings()  # The test write would not explain a wrong role.
+            self._primary.reached = True
             self._check_writable()
             self._script = self._client.script_load(_ADD).encode()
         except FAILURES as error:
-            raise sink_error(error) from None
+            raise sink_error(error, self._primary.reached) from None
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
@@ -120,7 +127,7 @@ class RedisStream:
             if "no such key" in str(error).lower():
                 self._last_id, self._receipt = _NO_ID, Receipt()
                 return None
-            raise sink_error(error) from None
+            raise sink_error(error, self._primary.reached) from None
         self._last_id = _last_id(found)
         return last
 
@@ -150,7 +157,7 @@ class RedisStream:
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise SinkChanged(str(error)) from None
-            raise sink_error(error) from None
+            raise sink_error(error, self._primary.reached) from None
         self._last_id = name
         seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted
         self._receipt = self._receipt._replace(seq=seq, added=added)
@@ -175,8 +182,13 @@ class RedisStream:
         try:
             self._client.register_script(_PROBE)(keys=[self._key])
         except errors.ResponseError as error:
-            if "Invalid stream ID" not in str(error):
-                raise
+            if "Invalid stream ID" in str(error):
+                return
+            failure = sink_error(error, reached=True)
+            with suppress(*FAILURES):  # A server that rejects writes can still reveal a loss.
+                found = self._client.exists(self._key) and self._client.xinfo_stream(self._key)
+                failure._with_offset(_offset(_last_id(found)) if found else None)
+            raise failure from None
 
     def _check_expiry(self) -> None:
         try:
@@ -193,21 +205,22 @@ class RedisStream:
     def _check_entries(self, stream: dict[str, Any], seq: int) -> None:
         """Renew the receipt, or raise SinkRefused if entries before the last one may be lost."""
         if "entries-added" not in stream:
-            self.unverified.append("whether older entries are missing, which requires Redis 7")
-        added = stream.get("entries-added", 0)
-        before, now = self._receipt, Receipt(seq, added, max(0, added - stream["length"]))
-        if omitted := before.count_omitted(now):
+            self.unverified.append("whether entries were deleted, which requires Redis 7")
+        before = self._receipt
+        now = Receipt(seq, stream.get("entries-added", 0), max(_removed_until(stream)))
+        if omitted := before.count_omitted(now, self._sent):
             self._require_skip(
                 f"{self._key} is a copy or another stream, and has never had at least "
                 f"{count(omitted, 'acked item')}"
             )
         # A rollback may have restored a stream that was renamed in order to repair it.
         known = 0 if now.seq < before.seq or now.removed < before.removed else before.removed
-        if unread := self._count_removed_unread(stream, now.removed, known):
+        if now.removed > known and (unread := self._count_removed_unread(stream, known)):
             self._require_skip(
-                f"{count(unread, 'item', 'were')} removed from {self._key} without being read by "
-                "any consumer group. To prevent this, trim with XTRIM MINID instead of MAXLEN and "
-                "destroy unused groups; to permit it, pass --allow-weak"
+                f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
+                "read and acknowledged by any consumer group. To prevent this, use XTRIM MINID "
+                "with the oldest pending or unread id, and destroy unused groups; to permit it, "
+                "pass --allow-weak"
             )
         self._receipt = now
 
@@ -219,23 +232,66 @@ class RedisStream:
                 "again. To continue without them, pass --acked skip"
             )
 
-    def _count_removed_unread(self, stream: dict[str, Any], removed: int, known: int) -> int:
-        """Return how many entries were removed since the last check although no group read them.
+    def _count_removed_unread(self, stream: dict[str, Any], known: int) -> int:
+        """Return a lower bound on the removed entries after `known` that no group has processed.
 
         The groups are read after `stream`, so a race only lowers the count. A stream without groups
         gives no evidence, because readers that use XREAD leave no trace.
         """
-        if removed <= known or not stream["groups"] or self._options.allow_weak:
+        intact = stream.get("entries-added") == stream["length"]
+        if intact or not stream["groups"] or self._options.allow_weak:
             return 0
+        deadline = time.monotonic() + _ACK_WAIT_S
+        while True:
+            try:
+                groups = self._client.xinfo_groups(self._key)
+            except errors.NoPermissionError:
+                self.unverified.append(
+                    "whether removed entries were read, because XINFO GROUPS is not permitted"
+                )
+                return 0
+            unread = [self._count_unread(stream, group, known) for group in groups]
+            pending = [self._count_trimmed_pending(stream, group, known) for group in groups]
+            total = min(map(sum, zip(unread, pending, strict=True)), default=0)
+            if not total or all(unread) or time.monotonic() >= deadline:
+                return total
+            time.sleep(_ACK_WAIT_S / 10)
+
+    def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: int) -> int:
+        """Return a lower bound on the removed entries after `known` and the group's position."""
+        trimmed, deleted = _removed_until(stream)
+        delivered, last = _offset(group["last-delivered-id"]), _offset(_last_id(stream))
+        if last is None or (delivered and delivered >= last):
+            return 0
+        after = max(known, _seq(group["last-delivered-id"]))
+        if deleted <= after:
+            return count_certain(self._sent(after, trimmed))
+        absent = count_certain(self._sent(after, last[1])) - int(stream["length"])
+        return max(absent, len(self._sent(deleted - 1, deleted)))
+
+    def _count_trimmed_pending(
+        self, stream: dict[str, Any], group: dict[str, Any], known: int
+    ) -> int:
+        """Count the trimmed entries after `known` that the group has read but not acknowledged.
+
+        A reader may call XDEL before XACK, so entries that XDEL may have removed do not count.
+        Before Redis 7, that applies to every entry.
+        """
+        trimmed, deleted = _removed_until(stream)
+        spans = self._sent(max(known, deleted), trimmed)
+        if not (spans and group["pending"] and "max-deleted-entry-id" in stream):
+            return 0
+        ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
         try:
-            groups = self._client.xinfo_groups(self._key)
+            return len(self._client.xpending_range(self._key, group["name"], *ids, _PENDING_MAX))
         except errors.NoPermissionError:
             self.unverified.append(
-                "whether removed entries were read, because XINFO GROUPS is not permitted"
+                "whether removed entries were acknowledged, because XPENDING is not permitted"
             )
-            return 0
-        unread = min((_count_unread(stream, group, removed) for group in groups), default=0)
-        return max(0, min(unread, removed - known))
+        except errors.ResponseError as error:
+            if "NOGROUP" not in str(error):  # The group may just have been destroyed.
+                raise
+        return 0
 
     def _check_role(self, info: dict[str, Any]) -> None:
         """Raise if the server is a sentinel, a replica, or an unexpected Redis Cluster node."""
@@ -275,6 +331,11 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
+        self._rollback_risk = ""
+        if info.get("connected_slaves") or self._primary.topology in ("sentinel", "cluster"):
+            self._rollback_risk = "a failover, because replication is asynchronous"
+        elif settings.get("appendfsync") == "everysec":
+            self._rollback_risk = "a power cut, because appendfsync is everysec"
         policy = settings.get("maxmemory-policy") or info.get("maxmemory_policy", "")
         self.unverified = list(self._primary.unverified)
         if not policy:
@@ -333,19 +394,14 @@ def _timeout(connection: Any, seconds: float) -> Iterator[None]:
             sock.settimeout(connection.socket_timeout)
 
 
-def _count_unread(stream: dict[str, Any], group: dict[str, Any], removed: int) -> int:
-    """Return how many removed entries follow the group's position, or at most 0 if unknown."""
-    delivered = _offset(group["last-delivered-id"])
-    if delivered is None:
-        return removed
-    # The group's counter is unreliable once the group has moved past the removed entries.
-    first = _offset(stream["recorded-first-entry-id"] if stream["length"] else _last_id(stream))
-    if first is None or delivered >= first or group.get("entries-read") is None:
-        return 0
-    # The counter also stays too low after an earlier loss, so the ids must leave room for entries.
-    return min(
-        removed - int(group["entries-read"]), first[1] - delivered[1] - bool(stream["length"])
-    )
+def _removed_until(stream: dict[str, Any]) -> tuple[int, int]:
+    """Return the sequence number before the first entry, and the highest that XDEL has removed."""
+    trimmed = _seq(stream["first-entry"][0]) - 1 if stream["length"] else _seq(_last_id(stream))
+    return trimmed, _seq(stream.get("max-deleted-entry-id", _NO_ID))
+
+
+def _seq(entry_id: bytes) -> int:
+    return (_offset(entry_id) or (0, 0))[1]
 
 
 def _last_id(stream: dict[str, Any]) -> bytes:

@@ -115,6 +115,7 @@ class Primary:
             )
         port = 26379 if self.topology == "sentinel" else 6379
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
+        self.reached = False  # Whether a primary has ever answered.
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can override it.
@@ -188,7 +189,7 @@ class Primary:
                 f"they monitor: {', '.join(sorted(names)) or '(none)'}"
             )
         failures = [
-            _sentinel_error(f"{host}:{port}", result)
+            _sentinel_error(f"{host}:{port}", result, self.reached)
             for (host, port), result in results.items()
             if isinstance(result, Exception)
         ]
@@ -212,11 +213,11 @@ class Primary:
             except IndexError:  # The client raises this if no slot has been assigned.
                 failures.append(SinkUnavailable(_CLUSTER_DOWN))
             except FAILURES as error:
-                failures.append(sink_error(error))
+                failures.append(sink_error(error, self.reached))
         raise combine(failures, "no cluster node reported which primary stores the stream")
 
 
-def _sentinel_error(address: str, error: Exception) -> SinkError:
+def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:
     if isinstance(error, _DENIED) or "HELLO must be called" in str(error):
         return LoginFailed(
             f"the sentinel {address} denied access; check the URL's options sentinel_password and "
@@ -227,15 +228,21 @@ def _sentinel_error(address: str, error: Exception) -> SinkError:
             f"the server {address} is not a sentinel; list the sentinels, whose default port is "
             "26379, or use redis://HOST:PORT"
         )
-    return sink_error(error)
+    return sink_error(error, reached)
 
 
-def sink_error(error: BaseException) -> SinkError:
-    """Translate an exception of the client into a sink error that names the cause."""
+def sink_error(error: BaseException, reached: bool) -> SinkError:
+    """Translate an exception of the client. `reached` is true if the URL has worked before."""
     if isinstance(error, errors.RedisClusterException) and error.__cause__:
         error = error.__cause__
     # The reply to an unknown command repeats its arguments, which can include the password.
     text = " ".join(str(error).split()).partition(", with args beginning")[0]
+    text = re.sub(r" script: \w+, on @user_script.*|^Error running .*script: ?\d+: -?", "", text)
+    if text.startswith("NOREPLICAS"):
+        return SinkUnavailable(
+            "the primary rejects writes because it has fewer working replicas than "
+            "min-replicas-to-write; start a replica or lower that setting"
+        )
     if "HELLO must be called" in text or text.startswith("Authentication required"):
         return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")
     if isinstance(error, errors.AuthenticationError):
@@ -266,7 +273,7 @@ def sink_error(error: BaseException) -> SinkError:
         )
     if isinstance(error, (errors.ClusterDownError, errors.SlotNotCoveredError)):
         return SinkUnavailable(_CLUSTER_DOWN)
-    if text.startswith(("Connection closed by server", "Timeout connecting", "Timeout reading")):
+    if not reached and re.match("Connection closed by server|Timeout (connecting|reading)", text):
         return SinkUnavailable(
             f"{text.rstrip('.')}; check that the server is running, that the URL has a Redis port, "
             "and that the scheme is rediss for a TLS port and redis for any other"

@@ -8,7 +8,13 @@ stream was rebuilt without some of its entries. This module performs no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
+
+from mpqueue._model.ledger import Kind, Span, offset_of
+
+Sent = Callable[[int, int], Sequence[Span]]
+"""The type of `Source.sent`."""
 
 _TAG = b"rds"  # Distinguishes this receipt from the receipts of other sinks.
 _FIELD_BYTES = 7
@@ -22,7 +28,7 @@ class Receipt(NamedTuple):
     added: int = 0
     """The number of entries that were ever added, or 0 if the server does not count them."""
     removed: int = 0
-    """The number of removed entries that count as read."""
+    """The sequence number up to which removed entries have been checked."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
@@ -37,9 +43,18 @@ class Receipt(NamedTuple):
         starts = range(len(_TAG), len(data), _FIELD_BYTES)
         return cls(*(int.from_bytes(data[start : start + _FIELD_BYTES]) for start in starts))
 
-    def count_omitted(self, now: Receipt) -> int:
+    def count_omitted(self, now: Receipt, sent: Sent) -> int:
         """Return a lower bound on the entries that the stream has never had, up to its last id."""
         if not now.added:
             return 0
-        # A rollback removes at most one entry per sequence number. A later id adds at least one.
-        return max(0, self.added + min(now.seq - self.seq, 1) - now.added)
+        change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.
+        if change > 0:
+            change = max(1, count_certain(sent(self.seq, now.seq))) if self.added else 1
+        elif (undone := sent(now.seq, self.seq)) and offset_of(undone[-1].last)[1] == self.seq:
+            change = max(change, -sum(span.records for span in undone))
+        return max(0, self.added + change - now.added)
+
+
+def count_certain(spans: Sequence[Span]) -> int:
+    """Return a lower bound on the number of records that were sent."""
+    return sum(span.records for span in spans if span.kind == Kind.SENT)

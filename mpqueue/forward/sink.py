@@ -18,7 +18,7 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, Self
 
 from mpqueue._model.offset import Offset
 from mpqueue._util import log
@@ -57,6 +57,13 @@ class SinkError(MpqueueError):
     # saved receipt with `_distrust(receipt)`. Given such a receipt, the sink no longer assumes that
     # readers removed the missing records.
     _distrust: Callable[[int], int] | None = None
+    # The sink offset, if it is known despite the error, or (0, 0) if the sink has no records. For
+    # SinkChanged, it is the offset on the server's successor.
+    _kept: Offset | None = None
+
+    def _with_offset(self, offset: Offset | None) -> Self:
+        self._kept = offset or (0, 0)
+        return self
 
 
 class SinkUnavailable(SinkError):
@@ -69,8 +76,6 @@ class SinkChanged(SinkUnavailable):
     The forwarder calls `last_offset()` on the same connection and saves the number of missing
     records before it reconnects.
     """
-
-    _kept: Offset | None = None  # The offset on the server's successor, if it is known.
 
 
 class SinkRefused(SinkError):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -166,6 +167,11 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
         offset += f" (an earlier run lost up to {count(forwarder.lost, 'item')})"
     incomplete = forwarder.missing or forwarder.lost
     unverified = list(getattr(sink, "unverified", ()))
+    if (risk := getattr(sink, "_rollback_risk", "")) and not queue.options.retain:
+        unverified.append(
+            f"whether the newest items survive {risk}; to let the forwarder resend them, run "
+            f"mpqueue set {shlex.quote(str(queue.path))} retain=10m"
+        )
     if forwarder._restored:
         unverified.append(
             "whether the original queue found a loss after the backup, so the first "
@@ -206,13 +212,19 @@ def _forward(forwarder: Forwarder, once: bool) -> int:
             lost = forwarder.lost if forwarder.lost_is_exact else f"at most {forwarder.lost}"
             parts = [f"{forwarder.sent} sent, {forwarder.skipped} skipped"]
             parts.append(f"{forwarder.resent} resent")
-            if forwarder.lost or not failed:  # A failed run has not shown that nothing was lost.
+            if forwarder.lost or (forwarder._verified and not forwarder.missing):
                 parts.append(f"{lost} lost by the sink")
             if forwarder.missing:
                 parts.append(f"up to {forwarder.missing} still missing")
             output.report(", ".join([*parts, count(forwarder.dead, "dead letter")]))
     if forwarder.loss_events or forwarder.lost or forwarder.missing:
         return exit_codes.CORRUPT
+    if not forwarder._verified:
+        output.report(
+            "it is unknown whether the sink has every acked item, because it could not be checked; "
+            "run again before the queue's retain period ends"
+        )
+        return exit_codes.IO_ERROR
     return exit_codes.DEAD_LETTERS if forwarder.dead and not stopped else exit_codes.OK
 
 

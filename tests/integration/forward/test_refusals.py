@@ -572,6 +572,7 @@ def test_check_reports_an_unwritable_redis_and_unknown_settings(
 
     with redis.client() as client:
         client.execute_command("ACL SETUSER checked on >secret ~* +@all")
+        assert main(["set", q.path, "retain=10m"]) == 0
         assert ": OK;" in check(0)
         assert not client.exists(f"mpq:spool:{q.uuid}")
         client.config_set("min-replicas-to-write", 1)

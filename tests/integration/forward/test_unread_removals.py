@@ -37,7 +37,7 @@ def test_trimming_entries_that_no_group_has_read_is_reported(
         for group, number in enumerate(reads):
             client.xgroup_create(key, group, "0")
             if number:
-                client.xreadgroup(group, "reader", {key: ">"}, number)
+                client.xreadgroup(group, "reader", {key: ">"}, number, noack=True)
         client.xtrim(key, kept, approximate=False)
     code = 7 if unread else 0
     assert main(["forward", str(q.path), broker.url, "--check"]) == code
@@ -49,7 +49,7 @@ def test_trimming_entries_that_no_group_has_read_is_reported(
     forward_once(broker.url, "--acked=skip")
     with broker.client() as client:  # Later trimming of entries that were read needs no choice.
         for group in range(len(reads)):
-            client.xreadgroup(group, "reader", {key: ">"})
+            client.xreadgroup(group, "reader", {key: ">"}, noack=True)
         q.put(b"last")
         forward_once(broker.url)
         client.xtrim(key, 1, approximate=False)

@@ -1,0 +1,156 @@
+"""The forwarder uses a broker's evidence of a loss, and claims no more than it has checked."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from clusters import PostgresPair
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once, run_server
+from mpqueue._model import forward_file
+from mpqueue._model.ledger import Ledger, spans_of
+from mpqueue.cli import main
+from mpqueue.forward.redis_receipt import Receipt
+from test_final_checks import RedisPair, after_the_first_batch
+
+__all__ = ["forward_once"]  # a fixture
+
+
+@pytest.fixture
+def server(request: pytest.FixtureRequest) -> Iterator[Any]:
+    yield from run_server(getattr(request, "param", "redis"))
+
+
+@pytest.mark.parametrize(
+    ("case", "unread"),
+    [("no counter", 5), ("deleted", 2), ("pending", 7), ("XDEL, XACK", 0), ("XTRIM, XACK", 0)],
+)
+def test_redis_ids_reveal_unprocessed_removals(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, case: str, unread: int
+) -> None:
+    def wait(seconds: float) -> None:
+        if case == "XTRIM, XACK":
+            client.xack(key, "g", *ids)
+
+    q = open_queue()
+    q.put_many([b"x"] * 10)
+    forward_once(server.url)
+    clock = SimpleNamespace(sleep=wait, monotonic=iter([0, 0, 9] * 9).__next__)
+    with server.client() as client, mock.patch("mpqueue.forward.redis.time", clock, create=True):
+        (key,) = client.keys()
+        ids = [name for name, _ in client.xrange(key)]
+        if case in ("no counter", "deleted"):
+            client.xgroup_create(key, "g", ids[1])
+        else:
+            client.xgroup_create(key, "g", "0")
+            client.xreadgroup("g", "reader", {key: ">"})
+        if case in ("deleted", "XDEL, XACK"):
+            client.xdel(key, *ids[4:8] if unread else ids[:4])
+        else:
+            client.xtrim(key, 3, approximate=False)
+        if unread:
+            assert f"at least {unread} items" in forward_once(server.url, code=7)
+            forward_once(server.url, "--acked=skip")
+        forward_once(server.url)
+
+
+def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:
+    def sent(after: int, until: int) -> Any:
+        return ledger.between_seqs(0, ledger.end, after, until)
+
+    ledger = Ledger()
+    ledger.apply(ledger.offer(spans_of([(1, 1), (1, 2), (1, 3), (2, 900), (2, 901)])))
+    assert [Receipt(901, 5).count_omitted(Receipt(3, n), sent) for n in (3, 2)] == [0, 1]
+    assert [Receipt(2, 2).count_omitted(Receipt(901, n), sent) for n in (5, 4)] == [0, 1]
+
+
+@pytest.mark.parametrize("server", ["nats"], indirect=True)
+@pytest.mark.parametrize("choice", ["skip", "resend", "purged"])
+@pytest.mark.parametrize("lost", [1, 2])
+def test_messages_that_nats_lists_as_lost_require_a_choice(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, choice: str, lost: int
+) -> None:
+    """The list is simulated, because a server rereads a file only after its cache expires."""
+    from mpqueue.forward.nats import NatsSubject
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        if arguments.get("deleted_details"):
+            response["state"]["lost"] = {"msgs": [lost], "bytes": 1}
+        return response
+
+    original = NatsSubject._request
+    open_queue().put_many([b"x"] * 4)
+    forward_once(server.url, "--create")
+    server.call(lambda js: js.delete_msg("mpq", lost))
+    with mock.patch.object(NatsSubject, "_request", request):
+        if choice == "purged":  # A killed server also lists messages that readers had removed.
+            server.call(lambda js: js.purge_stream("mpq", seq=4))
+            forward_once(server.url)
+            return
+        assert "reports lost messages" in forward_once(server.url, code=7)
+        assert (" 0 resent" in forward_once(server.url, "--acked", choice)) == (choice == "skip")
+        forward_once(server.url)
+        server.call(lambda js: js.purge_stream("mpq", seq=4))
+        forward_once(server.url)
+
+
+@pytest.mark.parametrize("server", ["nats", "postgres", "redis"], indirect=True)
+def test_a_loss_is_saved_although_the_sink_cannot_be_written(
+    server: Any, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], forward_once: ForwardOnce
+) -> None:
+    def lose() -> None:
+        if server.kind == "nats":
+            server.call(lambda js: js.delete_stream("mpq"))
+            return
+        with server.client() as client:
+            if server.kind == "postgres":
+                client.execute("DROP TABLE mpq_message")
+            else:
+                client.flushall()
+                client.config_set("min-replicas-to-write", 1)
+
+    q = open_queue()
+    forward_once(server.url, "--create")
+    q.put_many([b"1", b"2"])
+    with after_the_first_batch(lose, terminate=True):
+        assert main(["forward", q.path, server.url]) == (7 if server.kind == "postgres" else 5)
+    text = capfd.readouterr().err
+    assert "up to 2 still missing" in text and "0 lost" not in text and "user_script" not in text
+    assert forward_file.read(q.path, q.uuid).missing == 2
+
+
+def test_sigterm_without_a_final_check_reports_an_unknown_outcome(
+    server: Any, open_queue: OpenQueue, capfd: pytest.CaptureFixture[str]
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    with after_the_first_batch(server.pause, terminate=True):
+        assert main(["forward", q.path, server.url, "--timeout=1s", "--retry-timeout=1h"]) == 74
+    text = capfd.readouterr().err
+    assert "it is unknown" in text and "0 lost" not in text and "TLS" not in text
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"), [("redis", None), ("redis", RedisPair), ("postgres", PostgresPair)]
+)
+def test_check_recommends_retain_if_the_sink_can_roll_back(
+    open_queue: OpenQueue, capfd: pytest.CaptureFixture[str], kind: str, start: Any
+) -> None:
+    path = open_queue().path
+    for servers in run_server(kind, start):
+        url = servers.old.url if start is RedisPair else servers.url
+        for retains in (False, True):
+            assert main(["forward", path, url, "--check", "--create"]) == 0
+            assert (("asynchronous" if start else "everysec") in capfd.readouterr().err) != retains
+            assert main(["set", path, "retain=10m"]) == 0
+
+
+def test_nats_url_options_are_rejected(forward_once: ForwardOnce) -> None:
+    text = forward_once("nats://127.0.0.1:1?tls=true&token=SECRET", code=2)
+    assert "has no options" in text and "SECRET" not in text
