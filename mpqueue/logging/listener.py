@@ -19,6 +19,7 @@ import inspect
 import logging
 import logging.handlers
 import os
+import random
 import sys
 import threading
 import time
@@ -337,15 +338,38 @@ class QueueListener(logging.handlers.QueueListener):
         A full disk or queue always counts as an outage. Other errors can be ambiguous: OSError is
         raised both if a server is unreachable and if it rejects one record. To tell these apart,
         send a short test message to the failing handlers. If that fails too, it is an outage.
+        A file name can depend on the record, so a file error is also tested with a later record.
         """
         if not any(map(_may_be_outage, errors)):
             return False
         if any(map(_is_out_of_space, errors)):
             return True
-        probe = records.from_item(item)  # Keeps the fields that formatters and filters need.
+        same = self._probe(item, item, written)
+        if not any(map(_may_be_outage, same.errors)):
+            return False
+        if not all(getattr(error, "filename", None) for error in same.errors):
+            return True
+        later = []
+        try:
+            if later := self._consumer.reserve_many(BATCH_RECORDS, timeout=0):
+                other = self._probe(item, random.choice(later), written)
+                return bool(other.errors) or other.filtered or other.written.isdisjoint(same.failed)
+        except (mpqueue.Corrupt, mpqueue.CodecError) as error:
+            self._emit(records.notice(logging.ERROR, f"log records are unreadable: {error}"))
+        finally:
+            for each in reversed(later):
+                each._unreserve()
+        return True
+
+    def _probe(
+        self, item: mpqueue.Item, model: mpqueue.Item, written: frozenset[int]
+    ) -> watch.Attempt:
+        """Write a test message about `item` that has the attributes of the record in `model`."""
+        probe = records.from_item(model)
         probe.msg = probe.message = f"mpqueue is retrying log record {item.id}"
         probe.exc_text = probe.stack_info = None
-        return any(map(_may_be_outage, self._emit(probe, written)))
+        self._watch.run(self, probe, attempt := watch.Attempt(written))
+        return attempt
 
     def _dead_letter(self, item: mpqueue.Item, error: BaseException) -> bool:
         """Dead-letter a record, and report that to the handlers.
@@ -377,11 +401,9 @@ class QueueListener(logging.handlers.QueueListener):
             logging.lastResort.handle(notice)
         return True
 
-    def _emit(
-        self, record: logging.LogRecord, written: frozenset[int] = _NO_HANDLERS
-    ) -> list[BaseException]:
-        """Pass a record to the handlers whose id() is not in `written`, and return the errors."""
-        attempt = watch.Attempt(written)
+    def _emit(self, record: logging.LogRecord) -> list[BaseException]:
+        """Pass a record to the handlers, and return the errors."""
+        attempt = watch.Attempt()
         self._watch.run(self, record, attempt)
         return attempt.errors
 

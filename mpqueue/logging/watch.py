@@ -18,6 +18,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any, Literal
 
 WRITING_METHODS = ("handle", "emit", "flush")
@@ -32,6 +33,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
+_SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
 _CHEAP_FLUSHES = (
     None,
     logging.Handler.flush,
@@ -61,6 +63,7 @@ class Attempt:
         "buffering",
         "errors",
         "failed",
+        "filtered",
         "nested",
         "record",
         "skipped",
@@ -77,6 +80,7 @@ class Attempt:
         self.errors: list[BaseException] = []
         self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
         self.failed: tuple[int, ...] = ()
+        self.filtered = False  # Whether the filter of a handler dropped the record.
         self.nested = False  # Whether a handler is running.
         self.buffering = False  # Whether that handler may pass on earlier records of the batch.
 
@@ -326,6 +330,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
     """
     policy, method, key = _flush_policy(handler), handler.handle, id(handler)
     is_file = isinstance(handler, logging.FileHandler)
+    shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
+    write = _resuming_rollover(handler, method) if shifts else method
 
     def handle(record: Any) -> Any:
         attempt = _attempts.get(threading.get_ident())
@@ -359,7 +365,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         try:
             if is_file and _is_deleted(handler):
                 _reopen(handler)
-            if (emitted := method(record)) is not True:
+            if (emitted := write(record)) is not True:
+                attempt.filtered |= emitted is False
                 attempt.check(handler, "handle", emitted)
             if policy != "never" and not defer and hasattr(handler, "flush"):
                 attempt.check(handler, "flush", handler.flush())
@@ -381,6 +388,38 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         return emitted
 
     return handle
+
+
+def _resuming_rollover(handler: Any, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a function like `handle` that retries only the last step of a failed rollover.
+
+    A RotatingFileHandler would shift its backups again, and so delete one on each retry.
+    """
+    shifted = False
+
+    def write(record: Any) -> Any:
+        nonlocal shifted
+        path, errors = handler.baseFilename, _attempts[threading.get_ident()].errors
+        backup = handler.rotation_filename(f"{path}.1")
+        with handler.lock:
+            if shifted and handler.stream is None and _inode_if_filled(path):
+                Path(backup).unlink(missing_ok=True)
+                handler.rotate(path, backup)
+            shifted, before, count = False, _inode_if_filled(backup), len(errors)
+            emitted = handle(record)
+            if len(errors) > count and handler.stream is None and _inode_if_filled(path):
+                shifted = _inode_if_filled(backup) != before
+        return emitted
+
+    return write
+
+
+def _inode_if_filled(path: str) -> int:
+    """Return the inode number of a file, or 0 if it is missing or empty."""
+    try:
+        return status.st_ino if (status := os.stat(path)).st_size else 0
+    except OSError:
+        return 0
 
 
 def _quotes(record: logging.LogRecord, queued: logging.LogRecord) -> bool:

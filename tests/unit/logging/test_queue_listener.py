@@ -598,3 +598,41 @@ def test_a_deleted_log_file_is_reopened(
             path.write_text(replacement)
         _log(q, "one", "two")
     assert (path.read_text(), len(q)) == (replacement + "one\ntwo\n", 0)
+
+
+@pytest.mark.parametrize(
+    ("later", "counts"), [("a", (0, 1)), ("a/c", (2, 0)), ("filtered", (2, 0))]
+)
+def test_a_bad_file_name_is_not_an_outage_if_a_later_record_is_writable(
+    open_queue: OpenQueue, tmp_path: Path, later: str, counts: tuple[int, int]
+) -> None:
+    class PerTenant(Collector):
+        def emit(self, record: logging.LogRecord) -> None:
+            (tmp_path / f"log-{record.tenant}").write_text(record.getMessage())
+
+    q, handler = open_queue(), PerTenant()
+    handler.addFilter(lambda record: record.tenant != "filtered")
+    for tenant in "a/b", later:
+        fields = {"name": "app", "msg": "text", "levelno": 40, "tenant": tenant}
+        QueueHandler(q).handle(logging.makeLogRecord(fields))
+    with QueueListener(q, handler):
+        pass
+    assert (len(q), len(q.dead)) == counts
+
+
+def test_a_retried_rollover_keeps_the_backups(open_queue: OpenQueue, tmp_path: Path) -> None:
+    outcomes = iter([True, True, *[False] * 6])
+
+    def rotator(source: str, target: str) -> None:
+        Path(target).write_text("partial")
+        if not next(outcomes, True):
+            raise OSError(errno.ENOSPC, "full")
+        Path(source).replace(target)
+
+    q = open_queue()
+    handler = logging.handlers.RotatingFileHandler(tmp_path / "log", maxBytes=3, backupCount=4)
+    handler.rotator = rotator
+    _log(q, *"12345")
+    with contextlib.closing(handler), QueueListener(q, handler):
+        q.join()
+    assert [path.read_text().strip() for path in sorted(tmp_path.glob("log*"))] == [*"54321"]
