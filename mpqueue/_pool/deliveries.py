@@ -167,10 +167,26 @@ class Deliveries:
             while self._output.pending and (items := self._output.take(signalled)):
                 self._ack(items)
         except Exception as error:
-            self.release(self._output.abandon())
+            if isinstance(error, BrokenPipeError) and not signalled:
+                self._fail_suspects(self._output.suspects())
+            self.release([item for item in self._output.abandon() if not item.settled])
             # After a signal, the exit status must report the signal rather than the broken pipe.
             self._stop(None if signalled and isinstance(error, BrokenPipeError) else error)
         return self._output.pending
+
+    def _fail_suspects(self, items: Items) -> None:
+        """Count an attempt for each item, but dead-letter one only if it is the sole suspect."""
+        cause = "the next command exited without storing the output"
+        if len(items) == 1:
+            self.fail(items[0], cause, cause)
+        elif items:
+            self._summary.failed += 1
+            self._monitor.report(f"{describe(items)}: {cause}")
+            with self._handling_errors():
+                for item in items:
+                    if item.attempts < self.max_attempts:
+                        self.begin([item])
+                        item.nack(0, reason=cause)
 
     def _ack(self, items: Items) -> None:
         with self._handling_errors():

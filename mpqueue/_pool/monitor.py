@@ -65,6 +65,10 @@ class OutputRelay:
         The caller closes the descriptor.
         """
 
+    def suspects(self) -> Sequence[Item[Any]]:
+        """Return the items whose output the reader may have rejected, given that it has exited."""
+        return ()
+
     def abandon(self) -> Sequence[Item[Any]]:
         """Remove and return all items that are awaiting output."""
         return ()

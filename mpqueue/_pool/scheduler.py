@@ -218,7 +218,9 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
-            self.deliveries.ack(items, worker.outputs(len(items)))
+            retried = self.output.captures and any(item.attempts > 1 for item in items)
+            for part in [[item] for item in items] if retried else [items]:  # See stdout_relay.
+                self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, item: Any, report: Report) -> None:
         if report.kind == "failed":

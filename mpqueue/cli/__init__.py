@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from mpqueue.cli.parser import SUBCOMMANDS, build_parser
-from mpqueue.cli.support import exit_codes, output
+from mpqueue.cli.support import exit_codes, output, pipe_format, stdout_pipe
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import discard, watchdog
 
@@ -55,7 +55,15 @@ def _dispatch(words: list[str]) -> int:
         hint = f"; {args.hint}" if hasattr(args, "hint") else ""
         shown = getattr(args, "describe_unknown", " ".join)(rest)
         args.usage_error(f"unrecognized arguments: {shown}{hint}")
-    return int(args.run(args))
+    # Every subcommand that can print decrypted data has the option --allow-plaintext.
+    secret = not getattr(args, "allow_plaintext", True) and args.key_file
+    if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
+        return int(args.run(args))
+    pipe_format.announce_decrypted(reader.descriptor)
+    if (code := int(args.run(args))) < 128:  # The announcement ends when this process exits.
+        sys.stdout.flush()
+        reader.wait("the reader must learn that the output is decrypted")
+    return code
 
 
 def _report_errors(command: Callable[[], int]) -> int:

@@ -66,6 +66,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_count(parser, "--keep", "drop all but the newest N", type=keep)
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     key_file.add_key_file(parser)
+    key_file.add_allow_plaintext(parser)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -38,9 +38,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--resolved", action="store_true", help="include acked items that are still on disk"
     )
     framing.add_format(parser, "jsonl", export=True)
-    parser.add_argument(
-        "--allow-plaintext", action="store_true", help="allow --frame u32 for an encrypted queue"
-    )
+    key_file.add_allow_plaintext(parser)
     key_file.add_key_file(parser)
 
 
@@ -73,10 +71,11 @@ def run(args: argparse.Namespace) -> int:
         encode = export_format.encoder(args.format, framing.locator(view.meta), codec)
         # u32 frames have no field for the codec. If stdout is a pipe, pass the codec's name to a
         # `put` or `import` at the other end by other means (see `pipe_format`).
-        name, pipe = codec.removesuffix("+aes"), None
-        if args.format == "u32" and name != "bytes" and (reader := stdout_pipe.Reader()).is_pipe:
-            pipe = reader
-            pipe_format.announce_codec(pipe.descriptor, name)
+        name, pipe = codec.removesuffix("+aes"), stdout_pipe.Reader()
+        if pipe.is_pipe:
+            pipe_format.announce(pipe.descriptor, pipe_format.EXPORT)
+            if args.format == "u32" and name != "bytes":
+                pipe_format.announce_codec(pipe.descriptor, name)
         for stored in view.items(args.start, unacked_only=not args.resolved):
             try:
                 record = key_file.decrypted(stored, decryptor) if decryptor else stored
@@ -86,10 +85,10 @@ def run(args: argparse.Namespace) -> int:
                 continue
             write(encode(record, record.body))
         output.sync_stdout()  # Make the export durable, as the user may destroy the queue next.
-        # The reader learns the codec from a lock that this process holds on the pipe. Exiting
+        # The reader learns the format from a lock that this process holds on the pipe. Exiting
         # releases the lock, so wait until the output has been read.
-        if pipe:
-            pipe.wait("the reader cannot detect the codec after export has exited")
+        if pipe.is_pipe:
+            pipe.wait("the reader cannot detect the format after export has exited")
         if _has_dead_letters(view.path):
             output.report(
                 f"{args.path}: dead letters are not exported; `mpqueue backup` copies them"

@@ -17,6 +17,7 @@ from typing import BinaryIO
 
 import mpqueue
 from mpqueue._util import progress
+from mpqueue._util.plural import count
 from mpqueue.cli.formats import framing
 from mpqueue.cli.support import (
     arguments,
@@ -58,7 +59,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     arguments.add_count(
         parser,
         "-n",
-        'get at most N items, or "all" that are queued now (default: 1, or all with --follow)',
+        'get at most N items, or "all" that are ready now (default: 1, or all with --follow)',
         dest="count",
         type=_count,
     )
@@ -79,11 +80,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "it queued and continues, skip deletes it, and dead dead-letters it (default: stop)",
     )
     framing.add_format(parser, "lines")
-    parser.add_argument(
-        "--allow-plaintext",
-        action="store_true",
-        help="for an encrypted queue, allow --jsonl, --frame and piping into an unencrypted queue",
-    )
+    key_file.add_allow_plaintext(parser)
     key_file.add_key_file(parser)
 
 
@@ -113,7 +110,6 @@ def run(args: argparse.Namespace) -> int:
         queue.consumer(wait=args.wait) as consumer,
     ):
         writer = _ItemWriter(consumer, args.format, args.undecodable, single=limit == 1)
-        key_file.protect_stdout(args)
         if not (limit or follow or timeout):
             # Stop after the items that are queued now, even if the reader keeps adding more.
             limit = max(len(queue), 1)
@@ -130,6 +126,9 @@ def run(args: argparse.Namespace) -> int:
                 output.report(str(error))
                 continue
             if not items:
+                if args.count == 0 and (delayed := queue.stats().delayed_items):
+                    left = count(delayed, "delayed item", "are")
+                    output.report(f"{args.path}: {left} still queued; `mpqueue export` copies them")
                 return writer.end(exit_codes.TIMEOUT if timeout else exit_codes.EMPTY)
             if not writer.write(items):
                 break

@@ -100,11 +100,14 @@ def run(args: argparse.Namespace) -> int:
     batches: Iterator[list[framing.Entry]] = iter(())
     if foreign is None:
         batches = export_format.read(sys.stdin.fileno(), args.format, _max_item(args.path))
-        if args.format == "u32" and not queues.exists(args.path):
-            defaults |= stdin_pipe.codec_options(sys.stdin.fileno())
-        elif not queues.exists(args.path):
+        if not queues.exists(args.path):
+            if args.format == "u32":
+                defaults |= stdin_pipe.codec_options(sys.stdin.fileno())
+            if not (first := next(filter(None, batches), [])) and not args.skip:
+                output.report(f"{args.path}: not created, because an empty input has no codec")
+                return exit_codes.OK
             allowed = args.allow_plaintext or args.key_file is not None
-            options, batches = framing.options_for(batches, allowed)
+            options, batches = framing.options_for(itertools.chain([first], batches), allowed)
             defaults |= options
     if not args.allow_plaintext:
         key_file.require_key_in_job(args)
@@ -156,14 +159,6 @@ def _max_item(path: str) -> int:
     return int(queues.meta(path).options["max_item"])
 
 
-def _identity(id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
-    """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
-
-    The ID alone is not enough, because a queue that was restored to an earlier state reuses IDs.
-    """
-    return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}".encode()
-
-
 class _Importer:
     """Puts batches of imported items, skipping items imported earlier.
 
@@ -202,9 +197,35 @@ class _Importer:
         self._waited = self._exceeded = False
         self._uuids = queues.uuids(queues.meta(queue.path))
         self._warned: set[str] = set()
+        discarded = queue.stats().items_skipped
+        self._generation = f"/{discarded}" if discarded else ""
+        # The first due time and the number of copies of each recent line, by the line's hash.
+        self._seen: dict[int, tuple[float | None, int]] = {}
+
+    def _identity(self, id: str, enqueued_at: float, content: str, location: str = "") -> bytes:
+        """Return a deduplication key made of an item's ID, location, enqueue time and checksum.
+
+        The ID alone is not enough, because a queue that was restored to an earlier state reuses
+        IDs. The key changes when this queue discards items, so that they can be imported again.
+        """
+        return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._generation}".encode()
+
+    def _distinguish(self, entry: framing.Entry) -> framing.Entry:
+        """Give a repeated line its own ID if it was edited or has a different due time."""
+        line = hash((entry.id, entry.body, entry.headers and str(entry.headers)))
+        due_at, copies = self._seen.get(line, (entry.due_at, 0))
+        if not copies and len(self._seen) >= export_format.KEY_WINDOW:
+            self._seen.clear()
+        self._seen[line] = due_at, copies + 1
+        if not (copies and entry.id) or (
+            due_at == entry.due_at and entry.checksum == checksum(entry.body, entry.headers)
+        ):
+            return entry
+        return entry._replace(id=self._new_id(entry.id, str(copies)), checksum="")
 
     def put(self, entries: Sequence[framing.Entry]) -> None:
         """Put the entries that --skip does not exclude, without flushing them."""
+        entries = list(map(self._distinguish, entries))
         first = min(self._skip - self._skipped, len(entries))
         if not all(map(self._is_repeatable, entries[:first])):
             raise exit_codes.UsageError(
@@ -277,7 +298,7 @@ class _Importer:
             if edited or key or location or not id or id[:32] in own or codec not in codecs:
                 yield entry
                 continue
-            identity = _identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
+            identity = self._identity(id, metadata.enqueued_at / 1e9 if metadata else 0, content)
             try:
                 seq, ticket = claim(body, headers, _POLL_S, identity, None, metadata, True)
             except (Full, LockTimeout, NoSpace, ValueError):
@@ -335,7 +356,7 @@ class _Importer:
             id = self._new_id(entry.id, content)
             metadata = metadata._replace(origin=extension.pack_origin(id))
             entry = entry._replace(id=id, metadata=metadata)
-        identity = _identity(entry.id, metadata.enqueued_at / 1e9, content, entry.location)
+        identity = self._identity(entry.id, metadata.enqueued_at / 1e9, content, entry.location)
         if entry.key is None:
             return self._claim_first(entry, [identity] if self._window else [])
         if entry.location or own:
@@ -391,10 +412,10 @@ class _Importer:
             self.flush()
             with inspect(self._queue.path) as view:
                 self._ids = {
-                    _identity(
+                    self._identity(
                         each.id, enqueued_at, checksum(self._plaintext(each.body), each.headers)
                     )
-                    for each in view.items(unacked_only=False)
+                    for each in view.items(unacked_only=bool(self._generation))
                     if each.key
                     # Also compute each identity with an enqueue time of 0, to match input lines
                     # that lack the time.
@@ -487,7 +508,9 @@ class _Importer:
         Also warn if the item originated in this queue, which may still contain it. The check runs
         during the import, so that the warning appears even if the import is killed.
         """
-        if self._window is None:
+        if not self._is_repeatable(entry):
+            self._deduplicated = False
+        elif self._window is None:
             self._warn_not_deduplicated("the queue has no key_window")
         elif key is None:
             self._warn_not_deduplicated("some items were stored without a key for deduplication")

@@ -28,6 +28,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     text = "print one JSON object per line, with the complete body"
     parser.add_argument("--jsonl", "--json", action="store_true", help=text)
     key_file.add_key_file(parser)
+    key_file.add_allow_plaintext(parser)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -95,20 +95,24 @@ class FileRelay(OutputRelay):
         return awaiting
 
     def adopt(self, pipe: int) -> None:
-        # A separate process copies the output, because the writer can outlive the supervisor.
-        try:
-            subprocess.run(
-                [sys.executable, "-I", "-S", "-c", _COPY],
-                stdin=pipe,
-                stdout=self._descriptor,
-                stderr=subprocess.DEVNULL,
-                cwd="/",
-                start_new_session=True,
-                check=True,
-            )
-        except (OSError, subprocess.CalledProcessError) as error:
-            cause = error.strerror if isinstance(error, OSError) else "the copying process failed"
-            self._report(f"cannot copy the output of a job's background process: {cause}")
+        copy_in_background(pipe, self._descriptor, self._report)
+
+
+def copy_in_background(pipe: int, descriptor: int, report: Callable[[str], None]) -> None:
+    """Copy a pipe to `descriptor` in a new process, because the writer can outlive this one."""
+    try:
+        subprocess.run(
+            [sys.executable, "-I", "-S", "-c", _COPY],
+            stdin=pipe,
+            stdout=descriptor,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            start_new_session=True,
+            check=True,
+        )
+    except (OSError, subprocess.CalledProcessError) as error:
+        cause = error.strerror if isinstance(error, OSError) else "the copying process failed"
+        report(f"cannot copy the output of a job's background process: {cause}")
 
 
 def _refuse_partial_line(output: JobOutput) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import mpqueue
 from mpqueue import _native
 from mpqueue._model import extension, layout
-from mpqueue.cli.support import arguments, exit_codes, output, pipe_format, queues, stdout_pipe
+from mpqueue.cli.support import arguments, exit_codes, output, queues
 from mpqueue.codecs import Aes, Bytes, Codec
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.fields import FieldCipher
@@ -45,23 +45,16 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
 
 
 def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
-    """Add the --allow-plaintext option of the subcommands that run jobs."""
+    """Add the --allow-plaintext option of the subcommands that print decrypted data."""
     parser.add_argument(
         "--allow-plaintext",
         action="store_true",
-        help="for an encrypted queue, allow storing the output of jobs in an unencrypted queue",
+        help="for an encrypted queue, allow output that can be stored in an unencrypted queue",
     )
 
 
-def protect_stdout(args: argparse.Namespace) -> None:
-    """Keep a `put` or `import` that reads stdout from storing decrypted data as plaintext."""
-    if args.key_file and not args.allow_plaintext and (reader := stdout_pipe.Reader()).is_pipe:
-        pipe_format.announce_decrypted(reader.descriptor)
-
-
 def protect_jobs(args: argparse.Namespace) -> None:
-    """Like `protect_stdout`, but also cover a `put` or `import` that a job runs."""
-    protect_stdout(args)
+    """Keep a `put` or `import` that a job runs from storing decrypted data as plaintext."""
     if args.key_file and not args.allow_plaintext:
         os.environ[_DECRYPTED] = "1"
 

@@ -11,7 +11,7 @@ Other commands use these locks too. `exec` and `work` tell the reader that the p
 output of jobs. `put` and `import` tell the writer which format they read, so that `exec` and `work`
 can end the output of each job with the right separator. `get` also announces its queue, so that
 `put` does not deduplicate a queue's items against themselves. Finally, `get` announces whether
-storing its output would lose headers, and `get`, `exec` and `work` announce decrypted data.
+storing its output would lose headers, and every command announces decrypted data.
 """
 
 from __future__ import annotations
@@ -33,8 +33,12 @@ JOBS = "jobs"
 WITHOUT_HEADERS = "without headers"
 """The format of an item that has headers, if only its body is written."""
 
+EXPORT = "export"
+"""Any format of `export`."""
+
+JOB_FORMATS = {"lines": "job lines", "jsonl": "job lines", "null": "job null"}
 BINARY = "binary"
-"""The format of a job's output that is a binary value, in which a separator has no meaning."""
+"""The format of the output of `exec` if it is not in JOB_FORMATS."""
 
 OWN_ITEM = (
     "comes from this queue, so --key-from could drop it as a duplicate of itself "
@@ -44,7 +48,7 @@ OWN_ITEM = (
 ENDINGS = {"lines": b"\n", "jsonl": b"\n", "null": b"\0"}
 
 _OPTIONS = {"lines": "--lines", "null": "--null", "jsonl": "--jsonl", "u32": "--frame u32"}
-_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS, BINARY)
+_FORMATS = (*_OPTIONS, AMBIGUOUS, JOBS, WITHOUT_HEADERS, BINARY, EXPORT, "job lines", "job null")
 _READ_FORMATS = (*_OPTIONS, "full", "file")
 # The first lock offset. It spells "mpq" in ASCII and is far from the offsets that other programs
 # lock.
@@ -166,10 +170,16 @@ def check(descriptor: int, form: str) -> None:
     if not _announced(descriptor, 0, len(_FORMATS)):
         return
     for index, written in enumerate(_FORMATS):
-        readable = written == form or (written == JOBS and form != "file")
-        readable |= written == BINARY and form not in ENDINGS
-        if not readable and _announced(descriptor, index, 1):
+        if not is_readable(written, form) and _announced(descriptor, index, 1):
             raise UsageError(f"{_problem(written, form)}. The unread items stay in their queue")
+
+
+def is_readable(written: str, form: str) -> bool:
+    """Return whether a reader of the format `form` accepts the announced format `written`."""
+    if written in (BINARY, EXPORT, *JOB_FORMATS.values()):
+        # A reader of JSON or frames detects a mismatch when it parses the input.
+        return form not in ("lines", "null") or written == JOB_FORMATS[form]
+    return written == form or (written == JOBS and form != "file")
 
 
 def _announced(descriptor: int, first: int, count: int) -> bool:
@@ -201,10 +211,13 @@ def _problem(written: str, form: str) -> str:
             "the item from `mpqueue get` has headers, which this format would lose; use `mpqueue "
             "get --jsonl | mpqueue import`, or `mpqueue exec PATH -- cat` to move only the bodies"
         )
-    if written == BINARY:
+    if written == EXPORT:
+        return "the input is an export; read it with `mpqueue import`"
+    if written in (BINARY, *JOB_FORMATS.values()):
         return (
-            "the output of `mpqueue exec` is binary and could be split; pass --frame u32 to both "
-            "commands, or store it in the job with `mpqueue put --file`"
+            f"`mpqueue exec` does not use the format --{form}, so items could be split or joined; "
+            "pass the same format to both commands (--frame u32 for binary items), or pass "
+            f"--output {form} to `exec` if its command prints that format"
         )
     if written == AMBIGUOUS:
         return (

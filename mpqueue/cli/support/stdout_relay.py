@@ -7,6 +7,9 @@ job's output ends with a complete item, for example by adding a newline.
 
 At first the kind of reader is unknown, so only the first job's output is written. If the reader
 reads it without having identified itself, it is an ordinary program.
+
+If `put` or `import` exits, it may have rejected any output that is still in the pipe. The output of
+a retry is therefore alone in the pipe, so that a second rejection identifies the job.
 """
 
 from __future__ import annotations
@@ -57,7 +60,12 @@ class StdoutRelay(OutputRelay):
         self._blocked = False
         self._error: Exception | None = None
         self._report_at = self._stop_by = math.inf
-        pipe_format.announce(reader.descriptor, pipe_format.JOBS)
+        self.announce(pipe_format.JOBS)
+
+    def announce(self, form: str) -> None:
+        """Tell the reader the format of the output."""
+        self._announced = form
+        pipe_format.announce(self._reader.descriptor, form)
 
     @property
     def pending(self) -> bool:
@@ -104,6 +112,15 @@ class StdoutRelay(OutputRelay):
     def announce_stall(self, uuid: str, progress: int) -> None:
         pipe_format.announce_stall(self._reader.descriptor, uuid, progress)
 
+    def suspects(self) -> Items:
+        form = self._form or _ORDINARY
+        if form == _ORDINARY or not pipe_format.is_readable(self._announced, form):
+            return ()
+        written = [item for _, items in self._sent for item in items]
+        if self._offset or (self._sent and not written):
+            written += next((items for _, items in self._pending if items), ())
+        return written
+
     def abandon(self) -> Items:
         awaiting = [item for _, items in (*self._sent, *self._pending) for item in items]
         self._sent.clear()
@@ -132,6 +149,10 @@ class StdoutRelay(OutputRelay):
         """Continue to write `output`, and return whether that is complete."""
         if self._form is None:
             self._identify(output)
+        if self._sent and self._form != _ORDINARY:
+            neighbors = (*self._sent[-1][1], *self._pending[0][1])
+            if any(item.attempts > 1 for item in neighbors):
+                return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
             _check_frames(output)
         while self._offset < output.size:

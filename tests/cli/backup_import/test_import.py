@@ -687,7 +687,7 @@ def test_items_with_one_id_and_different_bodies_are_all_imported(
     line = run("export", spool)[1]
     parts = b"".join(line.replace(b"whole", part) for part in (b"a", b"b", b"a"))
     assert run("import", tmp_path / "target", stdin=parts)[0] == 0
-    assert [body for body, _, _ in drained(tmp_path / "target")] == [b"a", b"b"]
+    assert [body for body, _, _ in drained(tmp_path / "target")] == [b"a", b"b", b"a"]
 
 
 def test_items_that_differ_only_in_headers_are_all_imported(
@@ -698,7 +698,7 @@ def test_items_that_differ_only_in_headers_are_all_imported(
     line = run("export", spool)[1]
     copies = b"".join(line.replace(b"everyone", name) for name in (b"a", b"b", b"a"))
     assert run("import", tmp_path / "target", stdin=copies)[0] == 0
-    assert len(drained(tmp_path / "target")) == 2
+    assert len(drained(tmp_path / "target")) == 3
 
 
 @pytest.mark.parametrize("durability", ["group", "sync"])

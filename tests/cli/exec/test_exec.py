@@ -263,7 +263,8 @@ def test_timeout_kills_the_process_group(rig: Rig) -> None:
 def test_background_process_of_a_command_is_left_running(rig: Rig) -> None:
     """The worker exits even though the background process keeps stderr open."""
     rig.q.put(b"x")
-    rig.run("--", "sh", "-c", "sleep 1000 & echo $! >left", stdout=subprocess.DEVNULL)
+    null = subprocess.DEVNULL
+    rig.run("--", "sh", "-c", "sleep 1000 & echo $! >left", stdout=null, stderr=null)
     (left,) = rig.lines("left")
     os.kill(int(left), 9)
 

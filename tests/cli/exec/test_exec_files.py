@@ -51,7 +51,7 @@ def test_a_background_process_can_write_to_the_file_after_exec_exits(rig: Rig) -
     os.mkfifo(rig.where / "go")
     rig.q.put(b"echo early; cat go &")
     with (rig.where / "out").open("wb") as out:
-        rig.run("--", "sh", stdout=out)
+        rig.run("--", "sh", stdout=out, stderr=None)
     (rig.where / "go").write_text("late\n")
     while rig.lines("out") == ["early"]:
         os.sched_yield()

@@ -60,6 +60,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="pass the exact bytes of the body (default: add a missing final newline to text)",
     )
+    parser.add_argument(
+        "--output",
+        choices=tuple(framing.SEPARATORS),
+        help="format that the command prints for `mpqueue put` (default: the format of its input)",
+    )
     supervision.add_options(
         parser,
         on_timeout="send SIGTERM to a command's process group",

@@ -10,7 +10,6 @@ the batch, and counts a failure only against an item that fails on its own.
 from __future__ import annotations
 
 import argparse
-import codecs
 import errno
 import math
 import os
@@ -100,9 +99,8 @@ class Runner(Supervisor):
         self._relay = monitor.relay
         self._environ = base_environment(queue.path)
         self._locate = framing.locator(queues.meta(queue.path))
-        self._binary_codec = bool(_BINARY_CODEC.search(str(queue.options.codec)))
         # The format of stdin. "text" is like "lines", but never alters a body that is not text.
-        raw = args.raw or self._binary_codec
+        raw = args.raw or _BINARY_CODEC.search(str(queue.options.codec))
         self._format: str = args.format or ("lines" if args.batch else "raw" if raw else "text")
         self._running: dict[int, Command] = {}
         self._batches: deque[Items] = deque()  # Reserved, but not yet started.
@@ -293,12 +291,8 @@ class Runner(Supervisor):
         if code == 0 and command.put_refused:  # A shell script ignores failures by default.
             code, cause = 1, "its put into the full queue was refused"
         if code == 0 and not (command.canceled or command.timed_out or command.skipped_input):
-            if (
-                outputs
-                and isinstance(self.output, StdoutRelay)
-                and self._is_binary(items[0], outputs[0])
-            ):
-                pipe_format.announce(1, pipe_format.BINARY)
+            if outputs and isinstance(self.output, StdoutRelay):
+                self.output.announce(self._output_format(items[0], outputs[0]))
             self.deliveries.ack(items, outputs)
             if command.stdout:
                 command.stdout.close(self.output.adopt)
@@ -335,23 +329,16 @@ class Runner(Supervisor):
         else:
             self._handle_failure(items, cause, command.pipe.tail)
 
-    def _is_binary(self, item: mpqueue.Item, result: JobOutput) -> bool:
-        """Return whether a command has copied a binary body, or converted it to binary output."""
-        if self._format not in ("raw", "text") or not (
-            self._binary_codec or _format_of(item.value) == "raw"
-        ):
-            return False
-        try:
-            start = result.read(0, 1 << 16)
-            if result.size == len(item.value) and start == item.value[: len(start)]:
-                return True
-            if result.read(result.size - 1, 1) not in framing.SEPARATORS.values():
-                codecs.utf_8_decode(start)  # This accepts an incomplete last character.
-        except UnicodeDecodeError:
-            return True
-        except OSError:  # The relay reports this error.
-            pass
-        return False
+    def _output_format(self, item: mpqueue.Item, result: JobOutput) -> str:
+        """Return the format to announce for a job's output, which is normally that of its input."""
+        form = self._args.output or self._format
+        if form == "text" and _format_of(item.value) == "lines":
+            return pipe_format.JOBS
+        if form in ("raw", "text") and result.size <= select.PIPE_BUF:
+            line = result.read(0, result.size).removesuffix(b"\n")
+            if line and b"\n" not in line:  # One line, such as a checksum, cannot be split.
+                form = _format_of(line) or form
+        return pipe_format.JOB_FORMATS.get(form, pipe_format.BINARY)
 
     def _handle_failure(self, items: Items, cause: str, tail: bytes) -> None:
         """Handle a failed command: retry or dead-letter a single item, or retry a batch in halves.

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from select import PIPE_BUF, POLLIN, POLLOUT
+from select import PIPE_BUF, POLLHUP, POLLIN, POLLOUT, poll
 
 from mpqueue.cli.support import output
+from mpqueue.cli.support.file_relay import copy_in_background
 
 STDERR = 2
 CHUNK = 1 << 16  # The default capacity of a pipe.
@@ -96,8 +97,11 @@ class StderrRelay:
             self._pending += chunk
 
     def close(self) -> None:
-        """Close all pipes."""
+        """Close all pipes. Those that background processes still use continue to be copied."""
         for pipe in list(self._pipes):
+            (ended := poll()).register(pipe.reading, POLLHUP)
+            if not ended.poll(0):
+                copy_in_background(pipe.reading, STDERR, output.report)
             self.close_pipe(pipe)
 
     def _flush_chunk(self) -> None:

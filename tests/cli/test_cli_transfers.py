@@ -1,0 +1,128 @@
+"""Pipelines between queues do not split, drop, expose or block items."""
+
+import json
+import os
+import shlex
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+import forked
+import mpqueue
+from forked_cli import run_cli
+from mpqueue.cli.support import pipe_format
+from test_cli_pipeline import MPQUEUE, pipe_into
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def fill(*values: object, **options: object) -> None:
+    with mpqueue.Queue("a", **options) as queue:
+        queue.put_many(values)
+
+
+def pipe(line: str) -> int:
+    return pipe_into(*map(shlex.split, line.replace("exec", "exec --until-empty").split("|")))
+
+
+def bodies(path: str) -> list[bytes]:
+    with mpqueue.inspect(path) as view:
+        return [item.body for item in view.items()]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "exec a --raw -- gzip | put b",
+        "exec a --frame u32 -- cat | put b",
+        "exec a --null -- cat | put b",
+        "exec a --batch 5 -- cat | put b --null",
+        "export a | put b",
+    ],
+)
+def test_a_different_format_must_be_declared(line: str) -> None:
+    fill(b"1", b"2")
+    assert (pipe(line), bodies("b")) == (2, [])
+    pipe("exec a --null --output lines -- xargs -0 echo | put b")
+    assert bodies("b") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("job", ["exec a -- cat", "exec a --batch 9 -- cat", "work a jobs:run -j1"])
+def test_only_the_job_with_rejected_output_is_dead_lettered(job: str) -> None:
+    Path("jobs.py").write_text("def run(value): print(value.decode())")
+    fill(b"1", b"x", b"3")
+    mpqueue.Queue("b", codec="json").close()
+    name, *rest = job.split()
+    for _ in range(3):
+        with forked.Popen([*MPQUEUE, "put", "b"], stdin=subprocess.PIPE) as put:
+            while not pipe_format.reader_format(put.stdin.fileno()):
+                time.sleep(0.001)
+            argv = [*MPQUEUE, name, "--until-empty", "--max-attempts=2", *rest]
+            forked.run(argv, stdout=put.stdin)
+    assert (bodies("a"), bodies("a/dead"), set(bodies("b"))) == ([], [b"x"], {b"1", b"3"})
+
+
+def test_an_empty_move_does_not_choose_the_codec() -> None:
+    for values in [], [1]:
+        fill(*values, codec="json")
+        assert pipe("get a -n all --jsonl | import b") == 0
+    with mpqueue.Queue("b") as queue:
+        assert queue.options.codec == "json"
+
+
+@pytest.mark.parametrize("command", ["peek a", "dead show a --all"])
+def test_decrypted_output_is_stored_only_on_request(command: str) -> None:
+    pytest.importorskip("cryptography")
+    Path("key").touch(0o600)
+    Path("key").write_text("1 " + "ab" * 32)
+    run_cli("put", "a", "--key-file=key", stdin=b"secret\n")
+    if "dead" in command:
+        run_cli("exec", "a", "--key-file=key", "--until-empty", "--max-attempts=1", "--", "false")
+    assert (pipe(f"{command} --key-file key | put b"), bodies("b")) == (2, [])
+    assert pipe(f"{command} --key-file key --allow-plaintext | put b") == 0
+
+
+def test_purged_items_can_be_imported_again() -> None:
+    with mpqueue.Queue("a", key_window=8) as queue:
+        queue.put(b"1")
+        queue.put(b"2", key="key")
+    pipe("export a | import b")
+    run_cli("purge", "b", "--yes")
+    os.unlink("b/control")  # This forces a recovery.
+    for source in "export a", "get a -n all --jsonl":
+        pipe(f"{source} | import b")
+        assert bodies("b") == [b"1", b"2"]
+
+
+def test_edited_copies_are_separate_items() -> None:
+    fill(b"1")
+    line = json.loads(run_cli("export", "a").stdout)
+    edits = [{}, {}, {"due_at": time.time() + 3600}, {"body": "2"}, {"body": "2"}]
+    for _ in range(2):
+        run_cli("import", "b", stdin="\n".join(json.dumps(line | each) for each in edits).encode())
+        assert sorted(bodies("b")) == [b"1", b"1", b"2", b"2"]
+
+
+def test_a_move_reports_delayed_items_and_does_not_advise_skip() -> None:
+    with mpqueue.Queue("a") as queue, mpqueue.Queue("b"):
+        queue.put(b"1")
+        queue.put(b"2", delay=3600)
+    done = run_cli("get", "a", "-n", "all", "--jsonl")
+    assert b"1 delayed item is still queued" in done.stderr
+    assert b"--skip" not in run_cli("import", "b", stdin=done.stdout).stderr
+
+
+def test_a_background_process_keeps_its_stderr() -> None:
+    fill(b"1")
+    os.mkfifo("go")
+    job = "cat; (cat go; echo late >&2) >/dev/null &"
+    argv = [*MPQUEUE, "exec", "a", "--until-empty", "--", "sh", "-c", job]
+    with forked.Popen(argv, stderr=subprocess.PIPE) as process:
+        process.wait()
+        Path("go").write_text("")
+        assert process.stderr.read().endswith(b"late\n")
