@@ -467,13 +467,12 @@ def _staging_directory(target: Path) -> Iterator[Path]:
         if not _is_leftover(path):
             text = "the backup's temporary path exists and is not your partial backup; move it away"
             raise FileExistsError(errno.EEXIST, text, str(path)) from None
-    with descriptors.directory(path, os.O_NOFOLLOW) as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    with contextlib.closing(descriptors.Descriptor(fd, path)) as lock:
+        if not lock.lock():
             raise FileExistsError(
                 errno.EEXIST, "another backup to this destination is in progress", str(path)
-            ) from None
+            )
         _clear(path)
         try:
             yield path

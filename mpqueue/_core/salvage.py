@@ -45,9 +45,10 @@ def restore_meta(directory: Path, *, dry_run: bool) -> None:
     """
     if not directory.is_dir() or _meta_is_intact(directory):
         return
-    with descriptors.directory(directory) as directory_fd:
+    directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    with contextlib.closing(descriptors.Descriptor(directory_fd, directory)) as lock:
         # Serialize concurrent repairs. The queue's usual locks are on `meta`, which may not exist.
-        fcntl.flock(directory_fd, fcntl.LOCK_EX)
+        lock.lock(wait=True)
         # A queue that is being destroyed has no meta either, and must not be restored.
         if _meta_is_intact(directory) or (directory / "destroyed").exists():
             return

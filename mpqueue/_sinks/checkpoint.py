@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -61,14 +60,10 @@ class CheckpointFile:
     def lock(self) -> None:
         """Lock the file. The kernel releases the lock when the process exits."""
         end = time.monotonic() + _LOCK_WAIT_S
-        while True:
-            try:
-                fcntl.flock(self.file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            except BlockingIOError:
-                if time.monotonic() >= end:
-                    text = "another process is writing this file"
-                    raise BlockingIOError(errno.EAGAIN, text, self._data_path) from None
+        while not self.file.lock():
+            if time.monotonic() >= end:
+                text = "another process is writing this file"
+                raise BlockingIOError(errno.EAGAIN, text, self._data_path)
             time.sleep(0.01)
 
     def is_stale(self) -> bool:

@@ -12,7 +12,6 @@ I3  No PostgreSQL statement is prepared, because a pooler may run the next one i
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import gc
 import os
 import re
@@ -247,6 +246,7 @@ class Sqlite:
     """
 
     kind = "sqlite"
+    _relay_lock: descriptors.Descriptor | None = None
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -394,15 +394,16 @@ class Sqlite:
         if not file:
             return lambda: None  # An in-memory database is private to its connection.
         descriptor = descriptors.open_like(f"{file}-{table}-relay", file)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not descriptor.lock():
             descriptor.close()
             return None
+        self._relay_lock = descriptor
         return descriptor.close
 
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
         """Implement `Database.relay_step`."""
+        if self._relay_lock is not None:
+            self._relay_lock.fileno()  # A forked child takes over the lock here.
         return contextlib.nullcontext(True)
 
     def settings(self) -> tuple[dict[str, str], str]:

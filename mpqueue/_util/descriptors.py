@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Iterator
 
 _TAGS = itertools.cycle(range(1, 62))
+_LOCKED: weakref.WeakSet[Descriptor] = weakref.WeakSet()
 
 
 @contextlib.contextmanager
@@ -129,6 +130,7 @@ class Descriptor:
         self._fd, self._path, self._identity = fd, path, _identify(fd)
         self._closer = weakref.finalize(self, _close, fd, self._identity)
         self._closer.atexit = False  # Other exit handlers may still use the file.
+        self._locker = 0  # The ID of the process that took the lock, or 0.
 
     @property
     def closed(self) -> bool:
@@ -141,16 +143,47 @@ class Descriptor:
         return not self.closed and _identify(self._fd) != self._identity
 
     def fileno(self) -> int:
-        """Return the descriptor's number, or raise OSError if any code has closed it."""
+        """Return the descriptor's number, or raise OSError if any code has closed it.
+
+        A forked child works under its parent's lock, and takes the lock here once it is free. It
+        gets BlockingIOError if the parent has exited and another process has taken the lock.
+        """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"
             text = f"the file was closed{who}; open it again"
             raise OSError(errno.EBADF, text, os.fspath(self._path))
+        if self._locker not in (0, os.getpid()):
+            shared = os.path.exists(f"/proc/{self._locker}")
+            if not (self.lock() or shared):
+                text = "another process has locked the file since this one forked; stop it first"
+                raise BlockingIOError(errno.EAGAIN, text, os.fspath(self._path))
         return self._fd
+
+    def lock(self, wait: bool = False) -> bool:
+        """Try to lock the file exclusively. An idle forked child does not keep the lock held."""
+        _LOCKED.add(self)
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        except BlockingIOError:
+            return False
+        self._locker = os.getpid()
+        return True
 
     def close(self) -> None:
         """Close the descriptor unless other code has already closed it. Idempotent."""
         self._closer()
+
+
+def _drop_inherited_locks() -> None:
+    """Reopen each locked file under the same number, because a lock belongs to the open file."""
+    for fd in [each._fd for each in _LOCKED if not (each.closed or each.lost)]:
+        mode = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+        with contextlib.suppress(OSError), closing(os.open(f"/proc/self/fd/{fd}", mode)) as new:
+            fcntl.fcntl(new, fcntl.F_SETSIG, fcntl.fcntl(fd, fcntl.F_GETSIG))
+            os.dup2(new, fd, inheritable=False)
+
+
+os.register_at_fork(after_in_child=_drop_inherited_locks)
 
 
 def _identify(fd: int) -> tuple[int, int, int] | None:

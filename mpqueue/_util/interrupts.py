@@ -1,8 +1,8 @@
-"""Count the interruptions by SIGINT and SIGTERM, even if the application catches the exception.
+"""Wrap Python signal handlers, to count interruptions and to defer handlers in state changes.
 
 A `with item:` block that catches KeyboardInterrupt or SystemExit ends normally although its work is
-unfinished. Python keeps no record of a caught exception, so this module wraps the Python handlers
-of both signals. A signal counts as an interruption in two cases:
+unfinished. Python keeps no record of a caught exception, so this module keeps one.
+SIGINT or SIGTERM counts as an interruption in two cases:
 
 - Its handler raises an exception.
 - Its handler returns, and is later replaced. asyncio.run() and trio.run() install such a temporary
@@ -15,14 +15,26 @@ wrapped too and the application never sees a wrapper. The count is in native/pyt
 from __future__ import annotations
 
 import _signal
+import threading
 from collections.abc import Callable
 from functools import wraps
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar, cast
 
-from mpqueue._native import note_signal
+from mpqueue._native import interrupts, note_signal
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
+_COUNTED = (_signal.SIGINT, _signal.SIGTERM)
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class _Deferral(threading.local):
+    def __init__(self) -> None:
+        self.depth = 0  # The number of active calls that defer signal handlers.
+        self.pending: dict[int, tuple[_Wrapper, FrameType | None]] = {}
+
+
+_deferral = _Deferral()
 
 
 class _Wrapper:
@@ -31,15 +43,88 @@ class _Wrapper:
         self.returned = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        if _deferral.depth > 0:
+            _deferral.pending[number] = self, frame
+            return
         try:
             self.handler(number, frame)
         except BaseException as error:
-            note_signal(True)
+            if number in _COUNTED:
+                note_signal(True)
             # Omit this frame, so that the traceback of Ctrl-C ends in the interrupted code.
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise
-        self.returned = True
-        note_signal(False)
+        if number in _COUNTED:
+            self.returned = True
+            note_signal(False)
+
+
+def _run_pending() -> None:
+    if _deferral.pending and _deferral.depth <= 0:
+        number, (handler, frame) = _deferral.pending.popitem()
+        try:
+            _run_pending()  # Earlier signals come first.
+        finally:
+            handler(number, frame)
+
+
+def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callable[[F], F]:
+    """Return a decorator that defers Python signal handlers until the outermost such call ends.
+
+    If a deferred handler raises, the caller never receives the function's result. `on_raise` is
+    then called with the result, unless that is None, and the exception.
+    """
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            interrupts()  # The first call wraps the existing handlers.
+            result = None
+            _deferral.depth += 1
+            try:
+                return (result := function(*args, **kwargs))
+            finally:
+                _deferral.depth -= 1
+                try:
+                    if _deferral.pending:
+                        _run_pending()
+                except BaseException as error:
+                    if on_raise and result is not None:
+                        on_raise(result, error)
+                    raise
+
+        return cast(F, call)
+
+    return decorate
+
+
+class Condition:
+    """A condition variable whose wait runs signal handlers even within `defer_signals`."""
+
+    def __init__(self, lock: threading.RLock) -> None:
+        self._lock = lock
+        self._waiters: list[threading.Lock] = []
+
+    def wait(self, timeout: float) -> bool:
+        """Release the lock until notified or until `timeout`. Return whether it was notified."""
+        (waiter := threading.Lock()).acquire()
+        self._waiters.append(waiter)
+        self._lock.release()
+        depth = _deferral.depth
+        _deferral.depth -= depth
+        try:
+            _run_pending()
+            return waiter.acquire(True, timeout)
+        finally:
+            _deferral.depth += depth  # This comes first, because any call can run a handler.
+            self._lock.acquire()
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+
+    def notify_all(self) -> None:
+        """Wake all waiting threads. The caller holds the lock."""
+        while self._waiters:
+            self._waiters.pop(0).release()
 
 
 def _unwrap(handler: Any) -> Any:
@@ -48,8 +133,7 @@ def _unwrap(handler: Any) -> Any:
 
 @wraps(_set_handler)
 def _set_wrapped(number: int, handler: Any, /) -> Any:
-    watched = number in (_signal.SIGINT, _signal.SIGTERM) and callable(handler)
-    previous = _set_handler(number, _Wrapper(handler) if watched else handler)
+    previous = _set_handler(number, _Wrapper(handler) if callable(handler) else handler)
     if type(previous) is _Wrapper and previous.returned and previous.handler != handler:
         note_signal(True)
     return _unwrap(previous)

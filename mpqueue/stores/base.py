@@ -55,7 +55,7 @@ class Store(Protocol):
 
         `Closed`, `QueueRemoved` and the exceptions listed below mean that nothing was written. Any
         other error means that the outcome is unknown, and the queue then rejects puts until it is
-        reopened. After an interrupt such as KeyboardInterrupt, the queue may repeat the commit.
+        reopened. The queue defers Python signal handlers until the commit returns.
 
         Args:
             ops: (key, value) pairs. A value of None deletes the key if it exists.
@@ -99,7 +99,7 @@ def prepare_directory(
         )
 
 
-def errno_of(error: Exception) -> int:
+def errno_of(error: BaseException) -> int:
     """Return the errno that caused a store's exception, or EIO if the store does not report one."""
     if isinstance(error, OSError) and error.errno:
         return error.errno

@@ -15,6 +15,7 @@ from typing_extensions import TypeVar
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown
+from mpqueue._util.interrupts import defer_signals
 from mpqueue._util.log import warn
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts, isolation
@@ -31,11 +32,17 @@ _DEAD_LETTER_RETRY_S = 10.0
 _DISCARD_BATCH = 256  # A small commit needs little space on a full disk.
 
 
+def _unreserve_all(items: list[StoreItem[T]], _: object = None) -> None:
+    for item in items:
+        item._unreserve()
+
+
 class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
     """The consumer of a `StoreQueue`. It is thread-safe and behaves like `mpqueue.Consumer`."""
 
     # ---- reserving
 
+    @defer_signals(lambda item, _: item._unreserve())
     def reserve(self, timeout: float | None = None) -> StoreItem[T] | None:
         """Reserve the next ready item.
 
@@ -60,6 +67,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if item is not None or not self._wait_for_more(deadline):
                 return item
 
+    @defer_signals(lambda found, _: found[0] and found[0]._unreserve())
     def _reserve_range(
         self, first: int, end: int, /
     ) -> tuple[StoreItem[T] | None, int, bool, bool]:
@@ -72,11 +80,13 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             return None, first, False, isolating
         return self._deliver_one(item), max(first, item.seq + 1), False, False
 
+    @defer_signals()
     def _end_seq(self) -> int:
         with self._lock:
             self._check()
             return self.queue._written
 
+    @defer_signals()
     def _at_end(self) -> bool:
         """Return whether the queue is sealed or shut down and all its items are in flight."""
         queue = self.queue
@@ -84,6 +94,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._check()
             return (queue._sealed or queue._is_shutdown) and queue._depth == len(self._in_flight)
 
+    @defer_signals()
     def _wait_for_more(self, deadline: float) -> bool:
         """Wait until an item may be ready. Return False if the deadline passes first.
 
@@ -287,6 +298,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         self._unstored.difference_update(seqs)
         return attempts.writes(queue, seqs)
 
+    @defer_signals()
     def next_delay(self) -> float | None:
         """Find out when the next item can be delivered.
 
@@ -335,6 +347,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             queue._counters["redelivered_items"] += item.attempts > 1
         return item
 
+    @defer_signals(_unreserve_all)
     def reserve_many(
         self,
         n: int,
@@ -377,6 +390,9 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 if not items:
                     raise
                 break
+            except BaseException:
+                _unreserve_all(items)
+                raise
             if item is None:
                 break
             if not items:
@@ -416,6 +432,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         return next(iter(self.peek_many(1)), None)
 
+    @defer_signals()
     def peek_many(self, n: int, /) -> list[StoreItem[T]]:
         """Return the next ready items without reserving them or counting a delivery.
 
@@ -449,9 +466,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         """
         queue, discarded = self.queue, 0
         with self._reserve_lock:
+            start, end = self._read_seq, min(seq, self._end_seq())
             with self._lock:
-                self._check()
-                start, end = self._read_seq, min(seq, queue._written)
                 read = sorted(e for e in (*self._returned, *queue._delays) if e < min(start, end))
             stored = (each for each, _ in entries.scan(queue.store, queue._prefix, start))
             seqs = chain(read, takewhile(lambda each: each < end, stored))
@@ -460,6 +476,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
                 discarded += len(batch)
         return discarded
 
+    @defer_signals()
     def _discard(self, seqs: list[int]) -> None:
         """Delete ready or delayed items, given in order. The caller holds the reserve lock."""
         with self._lock:
@@ -476,6 +493,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self.queue._counters["skipped_items"] += len(seqs)
             self.queue._counters["acked_items"] -= len(seqs)
 
+    @defer_signals()
     def skip(self) -> int | None:
         """Discard the next ready item without decoding it, with the durability of an ack.
 
@@ -515,6 +533,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     # ---- checkpointing and closing
 
+    @defer_signals()
     def checkpoint(self) -> None:
         """Make all earlier puts and acks durable.
 
@@ -528,6 +547,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._check()
         self.queue.flush()
 
+    @defer_signals()
     def close(self) -> None:
         """Close the consumer and make its items in flight ready again. This is idempotent.
 

@@ -19,6 +19,7 @@ from typing import Any, Generic, NoReturn
 from typing_extensions import TypeVar
 
 from mpqueue import stores
+from mpqueue._util.interrupts import defer_signals
 from mpqueue.exceptions import Closed, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores.isolation import Isolation
@@ -31,8 +32,8 @@ T = TypeVar("T", default=bytes)
 # longer than the time between two reserves of a batch.
 _TOGETHER_S = 0.05
 TEXT_MAX = 1000  # The maximum stored size of a failure reason, in bytes.
-# Waiting threads recheck the queue at this interval, because a finalizer or signal handler cannot
-# always take the lock to wake them.
+# Waiting threads recheck the queue at this interval, because a finalizer cannot always take
+# the lock to wake them.
 POLL_S = 1.0
 
 
@@ -132,6 +133,7 @@ class InFlight(Generic[T]):
     def _owns(self, item: StoreItem[T]) -> bool:
         return item._consumer is self
 
+    @defer_signals()
     def _holds(self, item: StoreItem[T]) -> bool:
         with self._lock:
             if self.closed or self.queue._closed:
@@ -208,6 +210,7 @@ class InFlight(Generic[T]):
                 if seq in self._in_flight:
                     self._return(seq)
 
+    @defer_signals()
     def _abandon(self, item: StoreItem[T]) -> None:
         """Schedule the redelivery of an item that the application left in flight.
 
@@ -238,6 +241,7 @@ class InFlight(Generic[T]):
         heapq.heappush(self._leases, (delivery.due, seq))
         self.queue._items.notify_all()
 
+    @defer_signals()
     def _extend(self, item: StoreItem[T], seconds: float) -> None:
         if not seconds >= 0:
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")

@@ -243,8 +243,9 @@ class StoreItem(Generic[T]):
         self._settled = True
 
     def __enter__(self) -> Self:
-        with self._consumer._lock:
-            self._consumer._require(self)
+        if not self._consumer._holds(self):
+            with self._consumer._lock:
+                self._consumer._require(self)
         self._start(entering=True)
         if not self._blocks:
             self._cancellations, self._interrupts = task_cancellations(), interrupts()
@@ -291,11 +292,7 @@ class StoreItem(Generic[T]):
         elif self._consumer._holds(self):
             reason = f"{kind.__name__}: {error}"
             if blame.is_shared(error, depth=1):
-                with self._consumer._lock:
-                    self._consumer._record_failure(self.seq, reason)
-                self._consumer._abandon(self)
-                self._settled = True
-                self._consumer._release_exhausted_key(self)
+                self._consumer._fail_shared(self, reason)
             else:
                 self.nack(reason=reason)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, Unpack, cast, overload
@@ -22,6 +22,7 @@ from mpqueue._core.batch import Batch
 from mpqueue._core.stdlib_compat import StdlibMixin, check_timeout
 from mpqueue._model import extension, layout
 from mpqueue._model.options import PutOptions
+from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue.exceptions import (
     Closed,
     FlushFailed,
@@ -73,8 +74,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
     _guard: ReentryGuard
     _state_lock: threading.RLock
     _committing: threading.RLock
-    _space: threading.Condition
-    _items: threading.Condition
+    _space: Condition
+    _items: Condition
 
     if TYPE_CHECKING:
 
@@ -269,8 +270,9 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
                     seqs += self._append_keyed(part, names[at : at + limit], left)
                 else:
                     ranges.append(self._put(part, left).span)
-            except Exception as error:
-                error.accepted = at  # type: ignore[attr-defined]
+            except BaseException as error:
+                done = len(part) if hasattr(error, "accepted") else 0
+                error.accepted = at + done  # type: ignore[attr-defined]
                 raise
         return ranges if names is None else seqs
 
@@ -344,6 +346,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             retries.check_duplicate(self.path, self.uuid, seq, delayed, tokens.get(seq))
         return put.seqs
 
+    @defer_signals(lambda put, error: setattr(error, "accepted", put.count))
     def _put(
         self,
         bodies: Sequence[tuple[bytes, bytes]],
@@ -372,13 +375,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         now = enqueued_at or time.time_ns()
         values = [entries.pack(Entry(now, self.epoch, ext, body)) for body, ext in bodies]
         put = self._claim(values, also, deadline_after(timeout), hashes, bounded)
-        try:
-            self._finish(put)
-        except BaseException as interrupt:  # Commit the put even if a signal handler raises.
-            self._finish(put)
-            if put.error is None:
-                interrupt.accepted = put.count  # type: ignore[attr-defined]
-            raise
+        self._finish(put)
         if put.error is not None:
             raise put.error
         return put
@@ -454,6 +451,7 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         put.seqs = [seqs[at] for at in range(len(hashes))]
         self._counters["duplicate_items"] += len(hashes) - len(fresh)
 
+    @defer_signals()
     def _finish(self, put: Put) -> None:
         while not put.done:
             with self._committing:
@@ -465,68 +463,47 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
         with self._state_lock:
             number = 1 if self.durability == "sync" else len(self._waiting)
             puts, self._waiting = self._waiting[:number], self._waiting[number:]
+        error = self._commit([op for put in puts for op in put.ops])
+        with self._state_lock:
+            for put in puts:
+                put.error = error
+                put.done = True
+                self._written = put.first + put.count
+                if put.names:
+                    self._dedup.written(put.names, not isinstance(error, NOT_WRITTEN))
+                if isinstance(error, NOT_WRITTEN):
+                    self._depth -= put.count
+                    self._space.notify_all()
+                else:
+                    self._counters["enqueued_items"] += put.count
+                    for seq, due in zip(put.span, put.due_times, strict=True):
+                        if due:
+                            self._delays.add_stored(seq, due)
+            self._items.notify_all()
 
-        def on_done(error: Exception | None) -> None:
-            with self._state_lock:
-                for put in puts:
-                    put.error = error
-                    put.done = True
-                    self._written = put.first + put.count
-                    if put.names:
-                        self._dedup.written(put.names, not isinstance(error, NOT_WRITTEN))
-                    if isinstance(error, NOT_WRITTEN):
-                        self._depth -= put.count
-                        self._space.notify_all()
-                    else:
-                        self._counters["enqueued_items"] += put.count
-                        for seq, due in zip(put.span, put.due_times, strict=True):
-                            if due:
-                                self._delays.add_stored(seq, due)
-                self._items.notify_all()
-
-        self._commit([op for put in puts for op in put.ops], on_done)
-
-    def _commit(
-        self,
-        ops: Sequence[Op],
-        on_done: Callable[[Exception | None], None],
-        durable: bool | None = None,
-    ) -> Exception | None:
-        """Commit `ops`, call `on_done` with the error or with None, and return the same value.
-
-        An interrupt such as KeyboardInterrupt is raised only after `on_done` has run.
-        """
+    def _commit(self, ops: Sequence[Op], durable: bool | None = None) -> BaseException | None:
+        """Commit `ops`, and return the error or None. The caller defers signal handlers."""
         if durable is None:
             durable = self.durability != "none"
-        interrupt: BaseException | None = None
-        failure: Exception | None = None
         began = time.monotonic()
-        while True:
-            try:
-                self._guard.commit(ops, durable)
-                if durable:
-                    with self._state_lock:
-                        self._counters.flushed(time.monotonic() - began)
-                break
-            except NOT_WRITTEN as error:
-                failure = error
-                break
-            except Exception as error:
-                text = f"{self.path}: a commit failed: {error}"
-                self._poison = f"{text}; close and reopen the queue to recover"
-                self._poison_errno = errno_of(error)
-                failure = FlushFailed(self._poison_errno, f"{text}; its outcome is unknown")
-                failure.__cause__ = error
-                break
-            except BaseException as error:  # Retry after an interrupt. Commits are idempotent.
-                interrupt = error
-        on_done(failure)
-        if interrupt is not None:
-            raise interrupt
-        return failure
+        try:
+            self._guard.commit(ops, durable)
+        except NOT_WRITTEN as error:
+            return error
+        except BaseException as error:
+            text = f"{self.path}: a commit failed: {error}"
+            self._poison = f"{text}; close and reopen the queue to recover"
+            self._poison_errno = errno_of(error)
+            failure = FlushFailed(self._poison_errno, f"{text}; its outcome is unknown")
+            failure.__cause__ = error
+            return failure if isinstance(error, Exception) else error
+        if durable:
+            with self._state_lock:
+                self._counters.flushed(time.monotonic() - began)
+        return None
 
     def _commit_or_raise(self, ops: Sequence[Op], durable: bool | None = None) -> None:
-        if failure := self._commit(ops, lambda error: None, durable):
+        if failure := self._commit(ops, durable):
             raise failure
 
 

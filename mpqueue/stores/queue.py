@@ -27,6 +27,7 @@ from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._core.tasks import Tasks
 from mpqueue._model.options import to_native
 from mpqueue._model.stats import Stats
+from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue.codecs import Aes, Codec, registry
 from mpqueue.codecs.keys import KeyRecord
 from mpqueue.exceptions import (
@@ -190,8 +191,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._poison_errno = 0
         # This is an RLock so that `_guard` can check whether the current thread holds it.
         self._state_lock = threading.RLock()
-        self._space = threading.Condition(self._state_lock)
-        self._items = threading.Condition(self._state_lock)
+        self._space = Condition(self._state_lock)
+        self._items = Condition(self._state_lock)
         self._counters = Counters()
         self._init_tasks(auto_ack)
         self._load()
@@ -217,6 +218,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
 
     # ---- consuming
 
+    @defer_signals(lambda consumer, _: consumer.close())
     def consumer(self, wait: float | None = None) -> StoreConsumer[T]:
         """Open the queue's consumer. Only one can be open at a time.
 
@@ -282,6 +284,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             consumer.checkpoint()
         return discarded
 
+    @defer_signals()
     def qsize(self) -> int:
         """Return the number of ready items, which excludes delayed items and items in flight."""
         with self._state_lock:
@@ -295,6 +298,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
             consumer._make_ready(due)
         return len(self._delays)
 
+    @defer_signals()
     def stats(self) -> Stats:
         """Take a snapshot of the queue's statistics.
 
@@ -307,6 +311,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """
         return stats_of(self)
 
+    @defer_signals()
     def full(self) -> bool:
         """Return whether `capacity`, `map_size` or the disk leaves no space for a small item.
 
@@ -371,6 +376,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _check_exists(self) -> None:
         self._check()
 
+    @defer_signals()
     def flush(self) -> None:
         """Make all earlier puts and acks durable.
 
@@ -426,6 +432,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         """
         self._set_sealed(False)
 
+    @defer_signals()
     def _set_sealed(self, sealed: bool) -> None:
         if self._prefix != ITEMS:
             raise ValueError(
@@ -446,6 +453,7 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
                 self._sealed = before
                 raise
 
+    @defer_signals()
     def shutdown(self, immediate: bool = False) -> None:
         """Make puts on this handle raise `Sealed`, and gets too once the queue is drained.
 
@@ -458,12 +466,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._is_shutdown = True
         if immediate:
             self._immediate_shutdown = True
-        # Skip the notification in a signal handler whose own thread already holds the lock.
-        if not self._state_lock._is_owned():  # type: ignore[attr-defined]
-            with self._state_lock:
-                self._items.notify_all()
-                self._space.notify_all()
+        with self._state_lock:
+            self._items.notify_all()
+            self._space.notify_all()
 
+    @defer_signals()
     def close(self) -> None:
         """Flush and close the queue, but not its store. This method is idempotent.
 

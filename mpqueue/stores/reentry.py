@@ -1,4 +1,4 @@
-"""Detect a call from a signal handler that would wait for a lock held by its own thread."""
+"""Detect a call from a finalizer that would wait for a lock held by its own thread."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ class ReentryGuard:
     def refuse(self) -> NoReturn:
         """Raise the exception for a reentrant call."""
         raise RuntimeError(
-            f"{self._path}: reentrant call from a signal handler or finalizer while this thread "
+            f"{self._path}: reentrant call from a finalizer or callback while this thread "
             "was inside the queue; call shutdown() or set a flag there, and do the rest afterwards"
         )

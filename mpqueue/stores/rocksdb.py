@@ -194,7 +194,10 @@ class RocksdbStore:
         first = self.seek(ITEMS)
         if self._has_garbage and not (first and first[0].startswith(ITEMS)):
             self._has_garbage = False
-            self._db.compact_range(None, None)
+            # By default, RocksDB may move a file to the last level without dropping deleted data.
+            options = self._rocks.CompactOptions()
+            options.set_bottommost_level_compaction(self._rocks.BottommostLevelCompaction.force())
+            self._db.compact_range(None, None, options)
         return 0
 
     def _is_full(self) -> bool:

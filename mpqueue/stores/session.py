@@ -223,10 +223,7 @@ def _lock_file(
     fd = descriptors.open_or_create(path, os.O_RDWR, model, 0o600)
     descriptor = descriptors.Descriptor(fd, path)
     deadline = time.monotonic() + wait
-    while True:
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return descriptor
+    while not descriptor.lock():
         if time.monotonic() >= deadline:
             descriptor.close()
             raise QueueInUse(
@@ -235,6 +232,7 @@ def _lock_file(
                 "or use mpqueue.Queue to share a queue between processes",
             )
         time.sleep(0.01)
+    return descriptor
 
 
 def _leak(handles: list[Any]) -> None:

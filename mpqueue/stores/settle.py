@@ -13,6 +13,7 @@ from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util import uncommitted
+from mpqueue._util.interrupts import defer_signals
 from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -52,7 +53,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         Raises:
             StaleItem: Some items are neither in flight nor already acked. The others were acked.
         """
-        items = [_checked(item) for item in items]
+        self._ack_list([_checked(item) for item in items], durable)
+
+    @defer_signals()
+    def _ack_list(self, items: list[StoreItem[T]], durable: bool) -> None:
         with self._lock:
             self._check()
             current = [item.seq for item in items if self._has(item)]
@@ -65,6 +69,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             if item._delivery is None or not item._delivery.acked:
                 self._raise_stale(item)
 
+    @defer_signals()
     def ack_up_to(self, seq: int) -> int:
         """Ack all items in flight whose sequence number is below `seq`.
 
@@ -106,16 +111,11 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._abort_commit(seqs)
             raise Poisoned(queue._poison_errno, queue._poison)
         durable = durable or queue.durability == "sync"
-
-        def on_done(error: Exception | None) -> None:
-            if error is None:
-                self._forget(seqs, acked=True)
-            else:
-                self._abort_commit(seqs)
-
         ops = [op for seq in seqs for op in self._removal(seq)]
-        if failure := queue._commit(ops, on_done, durable):
+        if failure := queue._commit(ops, durable):
+            self._abort_commit(seqs)
             raise failure
+        self._forget(seqs, acked=True)
 
     def _removal(self, seq: int) -> list[Op]:
         ops: list[Op] = [(key_of(self.queue._prefix, seq), None)]
@@ -166,6 +166,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         _checked(item)._rejected = True
         self._nack(item, delay, reason, counted=True)
 
+    @defer_signals()
     def _nack(
         self, item: StoreItem[T], delay: float | None, reason: str | None, counted: bool
     ) -> None:
@@ -207,6 +208,15 @@ class SettleMixin(InFlight[T], Generic[T]):
         if counted:
             self._release_exhausted_key(item)
 
+    @defer_signals()
+    def _fail_shared(self, item: StoreItem[T], reason: str) -> None:
+        """End a delivery after an exception that another item may have caused."""
+        with self._lock:
+            self._record_failure(item.seq, reason)
+        self._abandon(item)
+        item._settled = True
+        self._release_exhausted_key(item)
+
     def _release_exhausted_key(self, item: StoreItem[T]) -> None:
         """Release the key of a failed item that will be dead-lettered without another delivery."""
         queue = self.queue
@@ -220,6 +230,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         check_delay(delay)
         self._nack(item, delay, None, counted=False)
 
+    @defer_signals()
     def rewind(self) -> tuple[int, int]:
         """Make the items in flight ready again, except those that are being settled.
 
@@ -237,6 +248,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._return(seq)
         return len(seqs), size
 
+    @defer_signals()
     def requeue(self, item: StoreItem[T], /) -> None:
         """Move an item in flight to the end of the queue, even if the queue is full or sealed.
 
@@ -281,6 +293,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         """
         return self.queue.dead.redrive(parked(select), timeout=timeout)
 
+    @defer_signals()
     def _dead_letter(self, item: StoreItem[T], reason: str) -> None:
         """Move an item to the dead-letter queue. On failure, the item stays in flight."""
         item._rejected = True
@@ -306,6 +319,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self.queue._dedup.release(name, seq)
         return name, seq
 
+    @defer_signals()
     def _redrive(
         self, items: tuple[StoreItem[T], ...], queue: stores.StoreQueue[Any], timeout: float | None
     ) -> int:
@@ -350,15 +364,11 @@ class SettleMixin(InFlight[T], Generic[T]):
                 enqueued_at=moved.enqueued_at if requeued else original,
                 bounded=not requeued,
             )
-        except BaseException as error:
-            if getattr(error, "accepted", 0):  # A signal handler raised, but the commit succeeded.
-                item._settled = True
-                self._forget([item.seq])
-            else:
-                if released:
-                    with self._lock:
-                        self.queue._dedup.restore(*released)
-                self._abort_commit([item.seq])
+        except BaseException:
+            if released:
+                with self._lock:
+                    self.queue._dedup.restore(*released)
+            self._abort_commit([item.seq])
             raise
         item._settled = True
         self._forget([item.seq])

@@ -1,6 +1,6 @@
 /* interrupts.c - Keep the count of interruptions by SIGINT and SIGTERM.
  *
- * mpqueue/_util/interrupts.py wraps the Python handlers of both signals and decides which signals
+ * mpqueue/_util/interrupts.py wraps the Python handlers of all signals and decides which signals
  * are interruptions. The count is kept here because every `with item:` block reads it twice.
  *
  * I1. Every signal is passed on, so the application behaves as it would without this file.
@@ -28,8 +28,9 @@ static void note_signal(int number)
 static bool watch(PyObject *module, int number)
 {
     struct sigaction action;
-    if (sigaction(number, NULL, &action) < 0)
-        return false;
+    const bool counted = number == SIGINT || number == SIGTERM;
+    if (sigaction(number, NULL, &action) < 0 || (!counted && action.sa_handler == SIG_DFL))
+        return true;
     PyObject *result = PyObject_CallMethod(module, "watch", "i", number);
     const bool wrapped = result != NULL, replaced = result == Py_True;
     Py_XDECREF(result);
@@ -37,7 +38,7 @@ static bool watch(PyObject *module, int number)
     if (replaced) {
         /* Wrapping has reset the C handler and its flags, which another library may have set. */
         (void)sigaction(number, &action, NULL);
-    } else if (!wrapped && !next_handler[number == SIGTERM] &&
+    } else if (!wrapped && counted && !next_handler[number == SIGTERM] &&
                sigaction(number, NULL, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&
                action.sa_handler != SIG_DFL && action.sa_handler != SIG_IGN) {
         next_handler[number == SIGTERM] = action.sa_handler;
@@ -54,8 +55,10 @@ void interrupts_watch(void)
     PyObject *module = PyImport_ImportModule("mpqueue._util.interrupts");
     error_ignore();
     if (module) {
-        const bool sigint = watch(module, SIGINT), sigterm = watch(module, SIGTERM);
-        if (sigint && sigterm)
+        bool wrapped = true;
+        for (int number = 1; number < NSIG; number++)
+            wrapped &= watch(module, number);
+        if (wrapped)
             atomic_store_explicit(&watching, true, memory_order_relaxed);
         Py_DECREF(module);
     }
