@@ -9,6 +9,7 @@ import re
 import tempfile
 from collections.abc import Sequence
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ _WRITE_BUFFER = 4 << 20
 # RocksDB stops accepting writes once it has run out of space, so a commit is refused unless there
 # is enough space for a new log, a table file and a manifest.
 _WORKING_SPACE = 4 * _WRITE_BUFFER
+_COMPACTION_MAX = 2 << 30  # RocksDB keeps an automatic compaction below about this size.
 
 
 def _why_no_queue(rocks: Any, path: str) -> str | None:
@@ -60,6 +62,8 @@ class RocksdbStore:
         rocks, directory = self._rocks, self.path
         options = rocks.Options(raw_mode=True)
         options.set_write_buffer_size(_WRITE_BUFFER)
+        options.set_disable_auto_compactions(True)
+        self._compaction_paused = True
         self._headroom = headroom = Headroom(
             self.path,
             os.path.join(self.path, "mpqueue-headroom"),
@@ -186,18 +190,18 @@ class RocksdbStore:
             self._log = newest
 
     def _compact(self) -> int:
-        """Return the space of deleted items to the filesystem, if no items remain.
+        """Return the space of deleted items to the filesystem, if few items remain.
 
         A RocksDB compaction copies the remaining items, so it could run out of space if there were
-        any. The result is the reusable space within the files, which is always 0.
+        many. The result is the reusable space within the files, which is always 0.
         """
-        first = self.seek(ITEMS)
-        if self._has_garbage and not (first and first[0].startswith(ITEMS)):
+        if self._has_garbage:
             self._has_garbage = False
-            # By default, RocksDB may move a file to the last level without dropping deleted data.
-            options = self._rocks.CompactOptions()
-            options.set_bottommost_level_compaction(self._rocks.BottommostLevelCompaction.force())
-            self._db.compact_range(None, None, options)
+            first, space = self.seek(ITEMS), self._headroom.free_bytes() - 2 * _WRITE_BUFFER
+            if not (first and first[0].startswith(ITEMS)) or all(
+                size < space for size in accumulate(len(k) + len(v) for k, v in self._db.items())
+            ):
+                self._db.compact_range(None, None)
         return 0
 
     def _is_full(self) -> bool:
@@ -205,8 +209,15 @@ class RocksdbStore:
 
     def _write(self, ops: Sequence[Op], durable: bool) -> None:
         needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
-        if self._headroom.free_bytes() < needed:
+        if (spare := self._headroom.free_bytes() - needed) < 0:
             raise disk_full(self.path)
+        # Pause automatic compactions while they may not fit. After one has run out of space,
+        # RocksDB also refuses the compactions that would free space.
+        tables = "rocksdb.live-sst-files-size"
+        pause = spare < _COMPACTION_MAX and spare < self._db.property_int_value(tables)
+        if pause != self._compaction_paused:
+            self._compaction_paused = pause
+            self._db.set_options({"disable_auto_compactions": str(pause).lower()})
         batch = self._rocks.WriteBatch(raw_mode=True)
         for key, value in ops:
             if value is None:

@@ -106,3 +106,12 @@ store.close()
         (disk / "filler").unlink()
         assert not q.full()
         q.put(BODY)
+
+
+def test_a_delayed_item_does_not_prevent_the_reuse_of_space(kind: Any, disk: Path) -> None:
+    with opened(kind, disk) as q, q.consumer() as c:
+        q.put(BODY, delay=3600)
+        put_until_refused(q)
+        while c.take(0):
+            pass
+        q.put_many([BODY] * 10)

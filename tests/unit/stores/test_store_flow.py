@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import signal
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -234,7 +235,8 @@ def test_a_failing_item_does_not_block_a_full_store(max_attempts: int | None, cl
 def test_a_move_that_commits_despite_ctrl_c_is_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(put: Any) -> None:
         monkeypatch.undo()
-        raise KeyboardInterrupt
+        signal.raise_signal(signal.SIGINT)
+        queue._finish(put)
 
     with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
         queue.put(b"job")

@@ -273,3 +273,14 @@ def test_the_dead_letter_queue_cannot_seal_or_close_the_main_queue() -> None:
         q.put(b"job")
         consumer.reserve().dead_letter()
         assert len(q.dead) == 1
+
+
+def test_rocksdb_pauses_compactions_that_may_not_fit(tmp_path: Path) -> None:
+    with closing(stores.RocksdbStore(tmp_path / "store")) as store:
+        store.commit([(b"key", os.urandom(2 << 20))], False)
+        store._db.flush()
+        for free, paused in ((17 << 20, "true"), (19 << 20, "false")):
+            with mock.patch.object(store._headroom, "free_bytes", return_value=free):
+                store.commit([(b"key", None)], False)
+            options = max((tmp_path / "store").glob("OPTIONS-*")).read_text()
+            assert f"disable_auto_compactions={paused}" in options

@@ -110,3 +110,40 @@ def test_an_idle_child_keeps_no_lock(tmp_path: Path, run_python: RunPython, open
         {opener}.close()
         """
     )
+
+
+def test_a_handler_from_before_the_first_call_can_use_the_queue(run_python: RunPython) -> None:
+    run_python(
+        """
+        import signal
+        signal.signal(signal.SIGHUP, lambda *_: q.put(b"second"))
+        from mpqueue.stores import MemoryStore, StoreQueue
+        def commit(*args):
+            del q.store.commit
+            signal.raise_signal(signal.SIGHUP)
+            q.store.commit(*args)
+        q = StoreQueue(MemoryStore())
+        q.store.commit = commit
+        q.put(b"first")
+        assert len(q) == 2
+        """
+    )
+
+
+def test_a_forked_child_takes_over_a_lock_that_it_uses(spool: Path, run_python: RunPython) -> None:
+    run_python(
+        f"""
+        import os
+        from mpqueue._util.descriptors import Descriptor
+        first, other = (Descriptor(os.open({str(spool)!r}, os.O_CREAT), "") for _ in range(2))
+        assert first.lock()
+        reader, writer = os.pipe()
+        if os.fork() == 0:
+            os.read(reader, 1)
+            first.fileno()
+            os._exit(other.lock())
+        first.close()
+        os.write(writer, b"x")
+        assert os.wait()[1] == 0
+        """
+    )
