@@ -402,8 +402,8 @@ class Sqlite:
 
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
         """Implement `Database.relay_step`."""
-        if self._relay_lock is not None:
-            self._relay_lock.fileno()  # A forked child takes over the lock here.
+        if (lock := self._relay_lock) and not (lock.closed or lock.lost):
+            lock.fileno()  # A forked child takes over the lock here.
         return contextlib.nullcontext(True)
 
     def settings(self) -> tuple[dict[str, str], str]:

@@ -10,6 +10,8 @@ import os
 import weakref
 from collections.abc import Iterator
 
+from mpqueue._util import linux
+
 _TAGS = itertools.cycle(range(1, 62))
 _LOCKED: weakref.WeakSet[Descriptor] = weakref.WeakSet()
 
@@ -153,7 +155,7 @@ class Descriptor:
             text = f"the file was closed{who}; open it again"
             raise OSError(errno.EBADF, text, os.fspath(self._path))
         if self._locker not in (0, os.getpid()):
-            shared = os.path.exists(f"/proc/{self._locker}")
+            shared = linux.process_exists(self._locker)
             if not (self.lock() or shared):
                 text = "another process has locked the file since this one forked; stop it first"
                 raise BlockingIOError(errno.EAGAIN, text, os.fspath(self._path))
@@ -177,8 +179,7 @@ class Descriptor:
 def _drop_inherited_locks() -> None:
     """Reopen each locked file under the same number, because a lock belongs to the open file."""
     for fd in [each._fd for each in _LOCKED if not (each.closed or each.lost)]:
-        mode = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
-        with contextlib.suppress(OSError), closing(os.open(f"/proc/self/fd/{fd}", mode)) as new:
+        with contextlib.suppress(OSError), closing(linux.reopen(fd)) as new:
             fcntl.fcntl(new, fcntl.F_SETSIG, fcntl.fcntl(fd, fcntl.F_GETSIG))
             os.dup2(new, fd, inheritable=False)
 

@@ -97,6 +97,17 @@ def reopen_for_reading(descriptor: int) -> BinaryIO:
     return open(f"/proc/self/fd/{descriptor}", "rb")
 
 
+def process_exists(pid: int) -> bool:
+    """Return whether a process is running or has not been reaped yet."""
+    return os.path.exists(f"/proc/{pid}")
+
+
+def reopen(descriptor: int) -> int:
+    """Open a descriptor's file again. The new descriptor shares no locks with the old one."""
+    mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+    return os.open(f"/proc/self/fd/{descriptor}", mode)
+
+
 def set_lock(descriptor: int, kind: int, start: int, length: int) -> None:
     """Lock or unlock a range of bytes with an open file description (OFD) lock.
 
