@@ -150,6 +150,7 @@ class UnsettledItem(MpqueueError, RuntimeError):
     This is raised in the following cases, and the affected items are still queued:
 
     - A loop over a consumer dropped an item without settling it.
+    - A loop over a consumer holds many items whose leases keep expiring, and none is acked.
     - A loop over a batch ended early, so the `with` block would ack items that were never read.
     - A generator would yield inside the `with` block of an item or a batch.
     - `task_done()` was called at a point where the item may be unfinished.

@@ -45,7 +45,12 @@ def identity(item: Item[Any]) -> str:
         The item's `once-id` header, or `item.id` if it has none. The result is also `item.id` if
         the header was copied from an item with a different body or different headers.
     """
-    return _once_id(item.body, item.headers) or item.id
+    return _once_id(item.body, _stored_headers(item)) or item.id
+
+
+def _stored_headers(item: Item[Any]) -> dict[str, str]:
+    """Return the headers without the caller's changes, which must not affect deduplication."""
+    return getattr(item, "_stored_headers", item.headers)
 
 
 def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
@@ -149,7 +154,7 @@ def put(
     # backup does not change the `once-id` headers.
     destination = queue._files_uuid
     source = identity(item)
-    if source != item.headers.get(ONCE_ID):
+    if source != _stored_headers(item).get(ONCE_ID):
         # Add the time of the put, because item IDs are reused if the queue's files are restored to
         # an earlier state.
         source += f"@{item.enqueued_at:.3f}"
@@ -170,7 +175,7 @@ def put(
     else:
         stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))
     # An exact copy of the item cannot contain data from the inbox's transaction.
-    if item._ack_refused and (stored != item.body or carried != item.headers):
+    if item._ack_refused and (stored != item.body or carried != _stored_headers(item)):
         raise ValueError(
             f"{queue.path}: cannot put an output of item {item.id} inside Inbox.once(), because a "
             "rollback would not undo the put, and the retry's output would be discarded as a "

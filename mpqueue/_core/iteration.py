@@ -29,6 +29,7 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
+_LIVELOCK_ITEMS = 32  # Fewer items that keep expiring are assumed to be jobs that hang.
 
 
 class LoopState(Generic[T]):
@@ -36,8 +37,12 @@ class LoopState(Generic[T]):
 
     _statement = "for"
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    def __init__(self, queue: Any) -> None:
+        self._queue = queue
+        self._path = queue.path
+        # The items that were redelivered since the last ack, and two counters as of the first one.
+        self._retried: set[int] = set()
+        self._acked = self._expired = -1
         self._previous: Item[T] | None = None
         self._dropped: list[int] = []
         self._finished = False
@@ -86,7 +91,29 @@ class LoopState(Generic[T]):
             if item is not None:
                 item._unreserve()
             raise self._error()
+        if self._timeout and item is not None and item.attempts > 1:
+            self._check_livelock(item)
         self._previous = item
+
+    def _check_livelock(self, item: Item[T]) -> None:
+        """Raise UnsettledItem if many redelivered items expire again while nothing is acked."""
+        if not getattr(self._queue, "options", self._queue).lease_timeout:
+            return
+        stats = self._queue.stats()
+        if stats.items_acked != self._acked:
+            self._acked, self._expired = stats.items_acked, stats.leases_expired
+            self._retried.clear()
+        expired = min(len(self._retried), stats.leases_expired - self._expired)
+        if item.seq in self._retried and expired >= _LIVELOCK_ITEMS:
+            self._acked = -1
+            item._unreserve()
+            raise UnsettledItem(
+                f"{self._path}: leases keep expiring and no item is being acked. A lease also runs "
+                "while its item waits for a task or thread. Take the next item only when a worker "
+                "is free, for example by acquiring a semaphore in the loop, or increase "
+                "lease_timeout. The items are still queued"
+            )
+        self._retried.add(item.seq)
 
     def _error(self) -> UnsettledItem:
         seq = self._dropped[0]
@@ -124,7 +151,7 @@ class _Follow(LoopState[T]):
     def __init__(self, consumer: IterationMixin[T], ack: AckMode) -> None:
         if ack not in ("manual", "on_read"):
             raise ValueError(f"ack must be 'manual' or 'on_read', not {ack!r}")
-        super().__init__(consumer.queue.path)
+        super().__init__(consumer.queue)
         self._consumer = consumer
         self._on_read = ack == "on_read"
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from mpqueue._util import log
 
-ADVICE = "Retry the item with item.nack(delay=...), or put it with a different key"
+ADVICE = "Put it with a different key or, if you have an Item, retry it with item.nack(delay=...)"
 """The end of the message of a refused retry, here and in put_retry.c."""
 
 

@@ -489,7 +489,7 @@ class Tasks(FastTasks):
             calls.append(call)
             self._reduce_owed(get_ident())
         elif call.interrupted:
-            self._hold([self._remove(value)])
+            self._interrupt(self._remove(value))
         elif call.failure:
             failed[self._remove(value)] = reason_for(call.failure)
         else:
@@ -497,7 +497,9 @@ class Tasks(FastTasks):
         if len(calls) == self._count:
             rest = [each for same in self._by_value.values() for each in same]
             # Any of the remaining items may be the interrupted one, so ack none of them.
-            if any(each.interrupted for each in calls):
+            if value is ... and call.interrupted and len(rest) == 1:
+                self._interrupt(rest[0].item)
+            elif any(each.interrupted for each in calls):
                 self._hold([each.item for each in rest])
             else:
                 failed |= failed_items(rest, calls)
@@ -549,6 +551,13 @@ class Tasks(FastTasks):
                 self._failed.pop(item, None)
                 if self._interrupted.get(seq := item.seq) is item:
                     del self._interrupted[seq]
+
+    def _interrupt(self, item: Any) -> None:
+        """Nack an item whose job was canceled, as `with item:` does. Otherwise, hold it."""
+        if unwinding.job_canceled():
+            with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
+                item.nack(reason="CancelledError")
+        self._hold([item])
 
     def _hold(self, items: list[Any]) -> None:
         """Keep interrupted items in flight without acking them.

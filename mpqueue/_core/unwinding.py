@@ -113,6 +113,13 @@ def _is_interruption(error: BaseException) -> bool:
     return not isinstance(error, Exception) or isinstance(error, BrokenExecutor)
 
 
+def job_canceled() -> bool:
+    """Return whether the caller is handling an asyncio cancellation that is not a shutdown."""
+    error = sys.exception()
+    canceled = running_loop() and isinstance(error, sys.modules["asyncio"].CancelledError)
+    return bool(canceled) and not is_shutdown(error)
+
+
 def interruption() -> Unwinding:
     """Return an `Unwinding` for a cancellation or Ctrl-C whose exception object is unavailable."""
     return Unwinding(BaseException, get_ident(), {})

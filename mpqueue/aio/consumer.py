@@ -418,7 +418,7 @@ class _Items(LoopState[T]):
     _statement = "async for"
 
     def __init__(self, consumer: AsyncConsumer[T]) -> None:
-        super().__init__(consumer._queue.path)
+        super().__init__(consumer._queue)
         self._consumer = consumer
 
     def __aiter__(self) -> Self:

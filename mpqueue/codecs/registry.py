@@ -200,8 +200,8 @@ def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:
 
 def _failure(item: Item[Any], name: str, path: str, error: Exception) -> CodecError:
     advice = (
-        "Call ack() to discard it, dead_letter() to move it to the dead-letter queue, or nack() "
-        "to return it to the queue"
+        "The item is this error's `item` attribute. Call error.item.ack() to discard it, "
+        "error.item.dead_letter() to dead-letter it, or error.item.nack() to retry it"
     )
     if item.settled:  # An item from peek() also counts as settled.
         advice = "The item is not in flight; if it is the next item, call skip() to discard it"

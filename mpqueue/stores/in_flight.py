@@ -233,7 +233,8 @@ class InFlight(Generic[T]):
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
         raise StaleItem(
             f"{self.queue.path}: item {item.seq} is no longer in flight, because it was already "
-            "settled or its lease expired; this item was not changed"
+            "settled or its lease expired; this item was not changed. For slow jobs, increase "
+            "lease_timeout"
         )
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:

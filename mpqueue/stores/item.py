@@ -70,6 +70,7 @@ class StoreItem(Generic[T]):
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
         self._value: tuple[T] | None = None
+        self._headers: dict[str, str] | None = None
         self.seq = seq
         """The sequence number of the item."""
         self.attempts = attempts
@@ -108,7 +109,13 @@ class StoreItem(Generic[T]):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The headers that were passed to the put."""
+        """The item's headers. Changes apply to this object, not to the stored item."""
+        if self._headers is None:
+            self._headers = self._stored_headers
+        return self._headers
+
+    @property
+    def _stored_headers(self) -> dict[str, str]:
         return extension.unpack_headers(
             extension.unpack(self._start().extension).get(layout.EXT_HEADERS, b"")
         )

@@ -169,7 +169,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
     return mpq_fail(
         error, MPQ_STALE,
         "%s: this delivery of item %llu is stale because the item was nacked or redelivered, or "
-        "its lease expired; this item was not changed. Use the newer delivery",
+        "its lease expired; this item was not changed. Use the newer delivery. For slow jobs, "
+        "increase lease_timeout",
         consumer->queue->path, (unsigned long long)seq);
 }
 

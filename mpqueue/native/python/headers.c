@@ -132,3 +132,21 @@ PyObject *headers_decode(const uint8_t *ext, size_t ext_length)
     }
     return headers;
 }
+
+PyObject *item_get_stored_headers(PyObject *object, void *Py_UNUSED(closure))
+{
+    struct item_object *self = (struct item_object *)object;
+    item_start(self, false);
+    if (!self->ext)
+        return PyDict_New();
+    return headers_decode((const uint8_t *)PyBytes_AsString(self->ext),
+                          (size_t)PyBytes_Size(self->ext));
+}
+
+PyObject *item_get_headers(PyObject *object, void *closure)
+{
+    struct item_object *self = (struct item_object *)object;
+    if (!self->headers)
+        field_replace(&self->headers, item_get_stored_headers(object, closure));
+    return Py_XNewRef(self->headers);
+}

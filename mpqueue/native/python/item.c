@@ -188,7 +188,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = self->ack_refused = 0;
-    self->ext = self->on_drop = self->outputs = self->read_token = NULL;
+    self->ext = self->headers = self->on_drop = self->outputs = self->read_token = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.puts = puts_started};
@@ -232,6 +232,7 @@ static void item_dealloc(PyObject *object)
     Py_XDECREF(self->outputs);
     Py_XDECREF(self->read_token);
     Py_XDECREF(self->body);
+    Py_XDECREF(self->headers);
     Py_XDECREF(self->ext);
     role_release(self->role);
     item_free(state, type, object);
@@ -482,16 +483,6 @@ static PyObject *item_get_enqueued_at(PyObject *object, void *Py_UNUSED(closure)
     return PyFloat_FromDouble((double)((struct item_object *)object)->enqueued_at / 1e9);
 }
 
-static PyObject *item_get_headers(PyObject *object, void *Py_UNUSED(closure))
-{
-    struct item_object *self = (struct item_object *)object;
-    item_start(self, false);
-    if (!self->ext)
-        return PyDict_New();
-    return headers_decode((const uint8_t *)PyBytes_AsString(self->ext),
-                          (size_t)PyBytes_Size(self->ext));
-}
-
 static PyObject *item_get_rejected(PyObject *object, void *Py_UNUSED(closure))
 {
     const struct item_object *self = (struct item_object *)object;
@@ -719,7 +710,8 @@ static PyGetSetDef item_attributes[] = {
     {"key", item_get_key, NULL, "The item's deduplication key as bytes, or None if it has no key.",
      NULL},
     {"headers", item_get_headers, NULL,
-     "A new dict containing the item's headers, which is empty if there are none.", NULL},
+     "A dict of the item's headers. Changes apply to this object, not to the stored item.", NULL},
+    {"_stored_headers", item_get_stored_headers, NULL, "The headers as they were put.", NULL},
     {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
     {"_ack_refused", item_get_ack_refused, item_set_ack_refused, "See mpqueue.inbox.", NULL},

@@ -174,6 +174,7 @@ struct item_object {
     /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
      * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
      * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
+    PyObject *headers; /* NULL until Item.headers is read */
     PyObject *outputs;
     PyObject *read_token; /* NULL, or the latest result of retries.record_read() for this item */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
@@ -539,6 +540,8 @@ int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
  * and a length of 0. */
 int headers_encode(PyObject *headers, uint8_t **ext, uint16_t *ext_length);
 PyObject *headers_decode(const uint8_t *ext, size_t ext_length);
+PyObject *item_get_headers(PyObject *object, void *closure);
+PyObject *item_get_stored_headers(PyObject *object, void *closure);
 
 /* ---- encryption_keys.c */
 

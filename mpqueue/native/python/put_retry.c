@@ -26,8 +26,8 @@ static int refuse(const char *path, bool others_put)
 {
     return FAIL(PyExc_ValueError,
                 "%s: this put has the deduplication key of the item being processed, so it would "
-                "be discarded as a duplicate; %s. Retry the item with "
-                "item.nack(delay=...), or put it with a different key",
+                "be discarded as a duplicate; %s. Put it with a different key or, if you have an "
+                "Item, retry it with item.nack(delay=...)",
                 path, others_put ? "only the other items were put" : "nothing was put");
 }
 

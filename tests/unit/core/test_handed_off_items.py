@@ -1,0 +1,78 @@
+"""Items that expire, are canceled or are changed while the application holds them."""
+
+import asyncio
+import contextlib
+import json
+
+import pytest
+
+import mpqueue
+from mpqueue import pipeline
+from mpqueue.stores import SqliteStore, StoreQueue
+
+
+@pytest.fixture(params=["queue", "store"])
+def opener(request, tmp_path):
+    if request.param == "queue":
+        yield lambda **options: mpqueue.Queue(tmp_path / "q", **options)
+    else:
+        with contextlib.closing(SqliteStore(tmp_path / "s")) as store:
+            yield lambda **options: StoreQueue(store, **options)
+
+
+@pytest.mark.parametrize("progress", [False, True])
+def test_a_loop_raises_if_leases_keep_expiring_without_an_ack(opener, progress):
+    with opener(lease_timeout=600) as q, q.consumer() as consumer:
+        q.put_many([b"x"] * 40)
+        loop = iter(consumer)
+        for _ in range(2):
+            held = [next(loop) for _ in range(len(q))]
+            if progress:
+                held.pop().ack()
+            for item in held:
+                item.extend_lease(0)
+        if progress:
+            next(loop).ack()
+        else:
+            with pytest.raises(mpqueue.UnsettledItem, match="semaphore"):
+                next(loop)
+            assert len(q) == 40
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_task_done_nacks_a_job_that_timed_out(opener, named):
+    async def handle(value):
+        async with asyncio.timeout(0):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                q.task_done(*[value] * named)
+
+    with opener() as q:
+        q.put(b"x")
+        with pytest.raises(TimeoutError):
+            asyncio.run(handle(q.get()))
+        assert not q.join(0)
+        assert q.stats().items_nacked == 1
+
+
+def test_changes_to_headers_last_for_one_delivery(opener):
+    with opener() as q, q.consumer() as consumer:
+        q.put(b"x", headers={"token": "secret"})
+        item = consumer.reserve()
+        del item.headers["token"]
+        assert json.dumps(item.headers) == "{}"
+        item.release()
+        assert consumer.take().headers == {"token": "secret"}
+
+
+def test_changed_headers_are_forwarded_and_keep_the_identity(tmp_path):
+    with mpqueue.Queue(tmp_path / "q") as q, q.consumer() as consumer:
+        q.put(b"x")
+        pipeline.forward(consumer.reserve(), q, b"y")
+        item = consumer.reserve()
+        identity = pipeline.identity(item)
+        item.headers["stage"] = "b"
+        assert pipeline.identity(item) == identity
+        pipeline.forward(item, q, b"z")
+        assert consumer.take().headers["stage"] == "b"
