@@ -190,6 +190,13 @@ class StateFile:
         if due:
             self.sync()
 
+    def sync_or_discard_journal(self) -> None:
+        """Make the saved ledger durable. If the disk is full, invalidate the outdated journal."""
+        if self._unsaved:
+            self._size = 0
+            self.save(self.state)
+        self.sync()
+
     def _commit(self, state: State) -> None:
         stored = state._replace(running=UNSAVED) if self._unsaved else state
         header = stored.pack()

@@ -94,6 +94,8 @@ class Sequencer:
         self._last = _NO_OFFSET  # The highest offset that the sink has or is about to receive.
         self._no_space: Full | NoSpace | None = None  # Why an item was last postponed.
         self._progress = True  # Whether an item was passed on or moved since await_postponed().
+        # The body size and the error of the last move that failed in the current batch.
+        self._failed_move: tuple[int, Full | NoSpace] | None = None
         self._warned: set[str] = set()
         self._reasons: dict[int, str] = {}  # The rejected items that await dead-lettering.
         self.rejected_up_to = 0
@@ -117,6 +119,7 @@ class Sequencer:
             items = [item for item in items if not self._retry_rejected(item)]
         behind = bool(items) and min(map(_SEQ, items)) <= self._last[1]
         if behind or (any(map(_EXTENSION, items)) and any(map(_is_delayed, items))):
+            self._failed_move = None
             items = [item for item in items if self._admit(item)]
         elif items:
             self._last = max(self._last, self._offsets.of(items[-1]))
@@ -129,9 +132,7 @@ class Sequencer:
             # Move a delayed item to the tail, even if no later item has been sent yet. Suppose that
             # it stayed in place, the sink offset moved beyond it, and the consumer crashed. The
             # next consumer could not tell whether the item had been sent or skipped.
-            try:
-                self._consumer.requeue(item)
-            except (Full, NoSpace) as error:
+            if error := self._move(item):
                 # There is no space for the move. If a later item has been sent, this one must wait.
                 # Otherwise send it from its current position. A crash could then make it arrive
                 # twice, but waiting could keep a full queue from ever draining.
@@ -145,6 +146,21 @@ class Sequencer:
                 return False
         self._last = max(self._last, offset)
         return True
+
+    def _move(self, item: Item[Any]) -> Full | NoSpace | None:
+        """Move an item to the tail, or return the error that prevents the move.
+
+        A failed move is slow, so only smaller items of the same batch are tried after one.
+        """
+        size = len(item.body)
+        if self._failed_move is None or size < self._failed_move[0]:
+            try:
+                self._consumer.requeue(item)
+            except (Full, NoSpace) as error:
+                self._failed_move = size, error
+            else:
+                return None
+        return self._failed_move[1]
 
     def reject(self, item: Item[Any], reason: str) -> bool:
         """Dead-letter an item and return True. Without space, postpone it and return False."""

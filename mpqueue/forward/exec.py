@@ -37,6 +37,10 @@ _PERMANENT_FAILURES = (os.EX_DATAERR, 100)
 _SIGNALS = {each.value: each.name for each in signal.Signals}
 _CANNOT_RUN = (126, 127)
 _EXIT_CHECK_MS = 10
+_FIRST_RUNS = 10  # This allows the forwarder to try smaller batches and longer timeouts.
+# The command may contain secrets. Every user can read a command line, but not an environment.
+_VARIABLE = b"_MPQUEUE_COMMAND"
+_SCRIPT = b'eval "unset %b; $%b"' % (_VARIABLE, _VARIABLE)
 
 
 class Command:
@@ -56,7 +60,12 @@ class Command:
         self._queue = self._decrypted_from = ""
         self._confirmed: Offset | None = None
         self._reaper: ProcessReaper | None = None
-        self._identity = 0
+        self._identity = self._runs = 0
+        self._has_worked = False
+
+    @property
+    def _never_works(self) -> bool:
+        return self._runs >= _FIRST_RUNS and not self._has_worked
 
     @property
     def receipt(self) -> int:
@@ -84,11 +93,14 @@ class Command:
             code = self._run(
                 b"".join(line(self._queue, each, self._decrypted_from) for each in batch)
             )
+            self._has_worked |= code in (0, *_PERMANENT_FAILURES)
             if code == 0:
                 self._confirmed = batch[-1].offset
                 return len(batch)
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
+            if not self._has_worked and self._has_syntax_error():
+                raise SinkRefused("the command has a shell syntax error; check its quoting")
             if code not in _PERMANENT_FAILURES:
                 cause = (
                     f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")
@@ -104,8 +116,14 @@ class Command:
         if reaper is not None:
             reaper.close()
 
+    def _has_syntax_error(self) -> bool:
+        script = os.fsencode(self._command)
+        parsed = subprocess.run(["/bin/sh", "-n"], input=script, capture_output=True, check=False)
+        return parsed.returncode > 0
+
     def _run(self, data: bytes) -> int:
         """Run the command with `data` as its input, and return its exit status."""
+        self._runs += 1
         self._reaper = self._reaper or ProcessReaper()
         # Keep the pipe's read end open in this process, to measure how much input the command
         # leaves unread. Relying on EPIPE would not work, because writing a batch that fits in the
@@ -130,9 +148,13 @@ class Command:
         writable = select.poll()
         writable.register(pipe, select.POLLOUT)
         process = subprocess.Popen(
-            ["/bin/sh", "-c", self._command],
+            ["/bin/sh", "-c", _SCRIPT],
             stdin=source,
-            env={**os.environb, RUN_ID_VARIABLE: reaper.run_id},
+            env={
+                **os.environb,
+                RUN_ID_VARIABLE: reaper.run_id,
+                _VARIABLE: os.fsencode(self._command),
+            },
             process_group=0,
             # If this process dies, the reaper's pipe closes and the reaper kills every process
             # whose environment has the run ID. The child has that environment only after exec().

@@ -68,7 +68,8 @@ class Forwarder:
         batch_bytes: The maximum total body size of a batch, in bytes. A single item may exceed it.
         linger: Seconds to wait for more items after the first item of a batch.
         retry_timeout: Seconds to keep retrying an unavailable sink. With None, a failure of the
-            first connection is raised, and later failures are retried indefinitely.
+            first connection is raised, and later failures are retried indefinitely, except that
+            `run(once=True)` gives up if the first ten runs of an `exec:` command all fail.
         wait: Seconds to wait for another consumer to exit.
         strict: Raise `SinkLost` if the sink has lost records that cannot be resent.
         acked: What to do if the sink lacks items that are already acked, and the forwarder cannot
@@ -308,7 +309,7 @@ class Forwarder:
         reconciler.limit = lambda: self._interrupt_at(deadline)
         try:
             with closing(self._sink):
-                reconciler.check()
+                reconciler.confirm_interrupted(reconciler.check()[0])
             self._verified = True
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
@@ -343,6 +344,7 @@ class Forwarder:
 
     def _forward(self, feed: Feed, file: StateFile, once: bool, interval: float) -> None:
         reconciler = self._reconciler(file)
+        impatient = once and self._retry_timeout is None
         while True:
             try:
                 with reconciler.saving_evidence():
@@ -365,6 +367,8 @@ class Forwarder:
                         reconciler.save_missing(position_of(error._kept) or None)
                 feed.release()
                 self._sink.close()
+                if impatient and getattr(self._sink, "_never_works", False):
+                    raise
                 self._pause(error)
                 self._heartbeat()
         if self.resent > resent:  # Do not retry, because the sink may lose the records every time.

@@ -34,7 +34,7 @@ def oldest_queued(queue: Queue[Any]) -> Position:
 def next_to_send(queue: Queue[Any], rejected: int) -> Position:
     """Return the position of the first queued item that will be sent without being moved.
 
-    This excludes delayed items, which are moved to the end of the queue before they are sent. It
+    This excludes delayed items, which are never sent in place at or below the sink offset. It
     also excludes items that the sink has rejected, whose sequence numbers are at most `rejected`.
     If no other item is queued, return the position that the next put will get.
     """
@@ -80,6 +80,33 @@ def possibly_sent(queue: Queue[Any], after: Position, until: Position) -> list[S
     return spans + everything.clip(after, until)
 
 
+def is_delayed(queue: Queue[Any], position: Position) -> bool:
+    """Return whether the item at `position` is still queued and was put with a delay."""
+    with reader.inspect(queue.path) as view:
+        for found in view.items(offset_of(position)[1]):
+            same = (found.epoch, found.seq) == offset_of(position)
+            return same and layout.EXT_NOT_BEFORE in found.extension
+    return False
+
+
+def _resolved_in_place(queue: Queue[Any], first_seq: int, until: Position) -> set[int]:
+    """Return the sequence numbers of the resolved delayed items that have no later copy.
+
+    A delayed item is sent in place if there is no space to move it, and the ledger may be
+    unwritable at that time. Only a later copy therefore proves that the item was moved.
+    """
+    seqs: dict[str, int] = {}
+    with reader.inspect(queue.path) as view:
+        for found in view.items(first_seq, unacked_only=False):
+            seqs.pop(found.id, None)
+            if position_of((found.epoch, found.seq)) > until:
+                if not seqs:
+                    break
+            elif found.state == "resolved" and layout.EXT_NOT_BEFORE in found.extension:
+                seqs[found.id] = found.seq
+    return set(seqs.values())
+
+
 def missing_records(
     queue: Queue[Any],
     ledger: Ledger,
@@ -96,6 +123,7 @@ def missing_records(
     if not missing:
         return
     first_seq = min(offset_of(span.first)[1] for span in missing)
+    in_place: set[int] | None = None
     with reader.inspect(queue.path) as view:
         for found in view.items(first_seq, unacked_only=False):
             offset = (found.epoch, found.seq)
@@ -106,7 +134,10 @@ def missing_records(
             if position < missing[0].first or kind is None or found.enqueued_at > latest > 0:
                 continue
             if kind == Kind.SUMMARY and layout.EXT_NOT_BEFORE in found.extension:
-                continue  # A delayed item is normally sent from a later position.
+                if in_place is None:
+                    in_place = _resolved_in_place(queue, found.seq, missing[-1].last)
+                if found.seq not in in_place:
+                    continue
             try:
                 body = decode_body(queue, found.body, found.id, found.seq)
             except CodecError as error:
@@ -121,7 +152,9 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     """Reconstruct the end of a ledger that was cut short by a power cut or a full disk.
 
     `state.offered` is the offset of the last item that may have been sent. Up to that offset, items
-    were sent and acked in order, so the acks show which of them the sink had confirmed.
+    were sent and acked in order, so the acks show which of them the sink had confirmed. A delayed
+    item is left out only if it is still queued or has a later copy. Gaps in the recorded part are
+    trusted, because `Reconciler.offer` never fills one without making that durable.
 
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.
@@ -147,12 +180,13 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
         ]
     )
     presumed = Span(start + 1, limit, last_seq, Kind.PRESUMED)
+    in_place = _resolved_in_place(queue, state.seq + 1, limit)
     with reader.inspect(queue.path) as view:
         for found in view.items(state.seq + 1, unacked_only=False):
             position = position_of((found.epoch, found.seq))
             if position > max(limit, ledger.end):
                 break
-            if layout.EXT_NOT_BEFORE in found.extension:
+            if layout.EXT_NOT_BEFORE in found.extension and found.seq not in in_place:
                 spans += presumed.clip(start, position - 1)
                 start = max(start, position)
             elif found.state != "resolved" and found.seq > state.rejected:

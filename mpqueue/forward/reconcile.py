@@ -82,6 +82,10 @@ _SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether read
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
 _FOREIGN = "the sink has a record that is not in the ledger"
 _RETAIN = "increase the queue's retain option to keep acked items for resending"
+_NOT_IN_BACKUP = (
+    "this queue was restored from a backup, which omits acked items even if retain is set; the "
+    "original queue may still be able to resend them"
+)
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
     "or before a restore, if any, can no longer be checked"
@@ -456,6 +460,7 @@ class Reconciler:
                 if choice == "resend":
                     overtaken = overtaken._replace(lost=overtaken.lost + hidden)
         if overtaken.lost and self._strict:
+            overtaken = self._diagnose(overtaken)
             raise SinkLost(self._describe_loss(overtaken.lost, overtaken.exact))
         foreign = found.last is not None and not self._explains(found.last, state)
         confirmed = position_of(state.offset)
@@ -587,7 +592,13 @@ class Reconciler:
             return state.offset is not None
         # Do not trust unconfirmed ledger entries that were restored from a backup. The original
         # queue may have dead-lettered those items instead of sending them.
-        return self._file.state.origin == state.origin and self.ledger.explains(position)
+        if self._file.state.origin != state.origin:
+            return False
+        # A reconstructed ledger omits the delayed items that are still queued. One of them may have
+        # been sent in place before a power cut undid its ack.
+        return self.ledger.explains(position) or (
+            last <= state.offered and history.is_delayed(self._queue, position)
+        )
 
     def _validate(self, last: Offset, explained: bool) -> None:
         stats = self._queue.stats()
@@ -641,7 +652,16 @@ class Reconciler:
         """
         file, ledger = self._file, self.ledger
         resending = ledger.sink < ledger.confirmed
-        self._apply(ledger.offer(spans_of(list(map(_OFFSET, records)))))
+        spans = spans_of(list(map(_OFFSET, records)))
+        fills_gap = any(
+            sum(known.records for known in ledger.between(part.first - 1, part.last)) < part.records
+            for span in spans
+            for part in span.clip(ledger.confirmed, ledger.end)
+        )
+        self._apply(ledger.offer(spans))
+        if fills_gap:  # The journal on disk says that one of these records was not sent.
+            file.save(file.state)
+            file.sync_or_discard_journal()
         state, (epoch, seq) = file.state, records[-1].offset
         latest = max(map(_ENQUEUED_AT, records))
         if resending or ((epoch, seq) <= self._permitted and latest <= state.offered_time):
@@ -665,6 +685,12 @@ class Reconciler:
         """Record that the sink has stored the offered records up to `last`."""
         self._advance(position_of(last), getattr(self._sink, "receipt", 0))
         self._file.save(self._file.state)
+
+    def confirm_interrupted(self, found: Probe) -> None:
+        """Record the outcome of an interrupted write, which a restored backup could not infer."""
+        unconfirmed = found.position > self.ledger.confirmed and not found.gaps
+        if found.last and unconfirmed and self.ledger.was_sent(found.position):
+            self.confirm(found.last)
 
     def withdraw(self, offset: Offset) -> None:
         """Remove an unconfirmed record from the ledger, because the sink has rejected it."""
@@ -700,7 +726,7 @@ class Reconciler:
         """
         arguments = self._queue, self.ledger, self._file.state.offered_time, self._note_undecodable
         if self._strict:
-            change = self.ledger.write_off()
+            change = self._diagnose(self.ledger.write_off())
             available = count_all(history.missing_records(*arguments))
             if change.lost > available:
                 raise SinkLost(self._describe_loss(change.lost - available, change.exact))
@@ -737,7 +763,21 @@ class Reconciler:
         self._warn(self._describe_loss(lost, self._exact))
         self._exact, self._skips_missing, self._advice = True, False, _RETAIN
 
+    def _diagnose(self, change: Change) -> Change:
+        """Select the advice for a loss in a restored queue, and mark its count as an upper bound.
+
+        The original queue may have sent the same items, and the sink may still have those copies.
+        """
+        if not change.lost or not self._offsets.ancestors:
+            return change
+        restored_at = position_of((self._offsets.first_epoch, 0))
+        inherited = self.ledger.between(change.after, min(change.until, restored_at))
+        if inherited and self._advice == _RETAIN:
+            self._advice = _NOT_IN_BACKUP
+        return change._replace(exact=False)
+
     def _apply(self, change: Change) -> None:
+        change = self._diagnose(change)
         if change.lost and self._strict:
             raise SinkLost(self._describe_loss(change.lost, change.exact))
         file = self._file

@@ -214,6 +214,20 @@ class World:
         if records:
             self.broker.roll_back(records)
 
+    def without_space(self, journal: bool, event: tuple[Any, ...]) -> None:
+        """Apply an event while moves fail. If `journal` is true, the ledger cannot grow either."""
+
+        def write(file: StateFile, data: bytes, offset: int) -> bool:
+            return not (journal and offset) and original(file, data, offset)
+
+        original, self.exact = StateFile._write, False
+        with (
+            mock.patch.object(mpqueue.Consumer, "requeue", side_effect=mpqueue.Full("full")),
+            mock.patch.multiple(StateFile, _write=write, _rewrite=lambda file: None),
+            mock.patch("mpqueue._sinks.offsets._FULL_RETRY_S", 0.01),
+        ):
+            getattr(self, event[0])(*event[1:])
+
     def reboot(self) -> None:
         self.queue.close()
         os.environ["MPQ_BOOT_ID"] = f"boot {next(BOOTS)}"
@@ -486,7 +500,9 @@ OTHER = st.one_of(
 ROUND = st.tuples(
     PUT,
     st.none() | OTHER,
-    st.one_of(FORWARD, FORWARD.map(tuple), POWER_CUT),
+    st.one_of(
+        FORWARD, FORWARD.map(tuple), POWER_CUT, event("without_space", st.booleans(), POWER_CUT)
+    ),
     st.none() | event("roll_back", RECORDS) | OTHER,
 )
 
@@ -644,6 +660,31 @@ def test_a_power_cut_that_truncates_the_ledger_loses_nothing(kept: str, records:
         world.power_cut(20, 1, kept, undo_acks=False, records=records)
         world.verify()
         assert ([record.body for record in world.broker.stream], world.lost) == (world.accepted, 0)
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("journal", [False, True], ids=["full queue", "full disk"])
+@pytest.mark.parametrize("kept", ["none", "header"])
+@pytest.mark.parametrize("records", [0, 1000])
+@pytest.mark.parametrize("cuts", [1, 2])
+def test_delayed_items_that_were_sent_in_place_survive_a_power_cut(
+    journal: bool, kept: str, records: int, cuts: int
+) -> None:
+    with simulation({"retain": 3600}) as world:
+        world.put(["due"] * 11 + ["far", "now"], 10)
+        if cuts == 2:  # The reconstructed ledger has a gap for the delayed items.
+            world.without_space(False, ("power_cut", 4, 1, "none", False, 0))
+            world.forward({1: "kill"})
+        world.without_space(journal, ("power_cut", 20, 1, kept, False, records))
+        world.verify()
+
+
+def test_a_failed_move_is_not_repeated_for_each_item() -> None:
+    full = mock.patch.object(mpqueue.Consumer, "requeue", side_effect=mpqueue.Full("full"))
+    with simulation({}) as world, full as requeue:
+        world.put(["due"] * 20, 10)
+        world.verify()
+        assert requeue.call_count == 1
 
 
 def test_a_dead_letter_that_is_presumed_sent_is_not_reported_as_an_exact_loss() -> None:

@@ -27,6 +27,7 @@ from forward_rig import Forward, ForwardOnce, forward, forward_once
 from mpqueue.cli import main
 from mpqueue.forward import Forwarder, SinkRefused, forwarder, open_sink
 from mpqueue.forward.feed import Feed
+from mpqueue.forward.reconcile import Reconciler
 
 __all__ = ["forward", "forward_once"]  # fixtures
 
@@ -444,6 +445,61 @@ def test_corruption_is_reported_by_the_next_run_if_a_run_fails(
         (spool / command).unlink()
         arguments += ["--acked=skip"] * (command == "forward")
     assert [main(arguments), main(arguments)] == [5, 0]
+
+
+def test_a_command_is_not_on_the_command_line_of_its_shell(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    text = forward_once("exec:TOKEN=secret cat; cat /proc/$$/cmdline >&2; true")
+    assert "/bin/sh" in text
+    assert "secret" not in text
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize(("command", "code"), [('cat "x', 7), ("false", 74)])
+def test_once_gives_up_on_a_command_that_never_works(
+    open_queue: OpenQueue, forward_once: ForwardOnce, command: str, code: int
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    with mock.patch("mpqueue._util.backoff.Backoff.next", side_effect=[0] * 20):
+        forward_once(f"exec:{command}", code=code)
+    assert len(q) == 1
+
+
+def test_a_restored_queue_names_the_backup_as_the_cause_of_a_loss(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, out, copy = open_queue(retain=3600, segment_size=1 << 16), tmp_path / "out", tmp_path / "b"
+    for _ in range(12):
+        q.put(b"x" * 20_000)
+    forward_once(f"file:{out}")
+    mpqueue.backup(q.path, copy)
+    os.truncate(out, out.read_bytes().index(b"\n") + 1)
+    text = forward_once(f"file:{out}", "--trust-backup", path=copy, code=5)
+    assert "omits acked items" in text
+    assert "lost at most" in text
+
+
+def test_a_backup_takes_over_the_file_after_an_orderly_stop_during_a_write(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    def interrupt(*_: object) -> None:
+        patch.undo()
+        raise KeyboardInterrupt
+
+    q, url = open_queue(), f"file:{tmp_path}/out"
+    q.put(b"1")
+    running = Forwarder(q, open_sink(url))
+    running._reported_after = (KeyboardInterrupt,)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Reconciler, "confirm", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            running.run(once=True)
+    mpqueue.backup(q.path, tmp_path / "copy")
+    forward_once(url, "--trust-backup", path=tmp_path / "copy")
+    assert [line["body"] for line in lines(tmp_path / "out")] == ["1"]
 
 
 def skip_and_fail(feed: Feed, *_: object) -> None:
