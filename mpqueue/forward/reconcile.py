@@ -33,7 +33,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter, itemgetter
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from mpqueue import _native
 from mpqueue._core.forward_state import StateFile, name_of
@@ -63,6 +63,7 @@ from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
+from mpqueue.forward.probe import Probe
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
@@ -97,33 +98,6 @@ _RESTORED = (
 
 _NO_END: Position = 1 << 128
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
-
-
-class Probe(NamedTuple):
-    """What a connection has found out about a sink."""
-
-    state: State
-    bases: Bases
-    """The bases, without the records that the sink has lost."""
-    last: Offset | None
-    """The offset of the sink's last record under this queue's UUID."""
-    gaps: list[tuple[Position, Position]]
-    """The ranges (after, until] of the records that the sink has lost from the bases."""
-    unrecorded: Position
-    """The position up to which acked items must be resent although the ledger lacks them."""
-    restored: bool
-    """Whether the queue was just restored from a backup, and relies on the original's records."""
-
-    @property
-    def position(self) -> Position:
-        """The position after which sending resumes."""
-        return position_of(self.last) or end_of(self.bases)
-
-    @property
-    def overtaken(self) -> list[tuple[Position, Position]]:
-        """The ranges of lost records that cannot be resent, because the sink has later records."""
-        end = self.position
-        return [(after, min(until, end)) for after, until in self.gaps if after < end]
 
 
 def address_of(sink: Sink) -> str:
