@@ -41,6 +41,9 @@ class Checkpoint(NamedTuple):
     start_seq: int = 0
     generation: int = 0  # The generation of the inode, or 0 if it is unknown.
     line: int = 0  # A hash of the whole first line, or 0 if it is unknown.
+    first: int = 0  # See `line_audit.Audit` for this field and the next.
+    mtime: int = 0
+    rotated: int = 0  # The time in the last dated name, in microseconds.
 
 
 class CheckpointFile:
@@ -88,7 +91,9 @@ class CheckpointFile:
 
     def write(self, saved: Checkpoint, *, flush: bool) -> None:
         """Write a checkpoint to the slot that its `turn` selects."""
-        offset, slot = SLOT * (saved.turn % 2), sector_record.pack(saved._asdict())
+        defaults = saved._field_defaults  # Omit these values to save space in the slot.
+        values = {key: each for key, each in saved._asdict().items() if each != defaults.get(key)}
+        offset, slot = SLOT * (saved.turn % 2), sector_record.pack(values)
         try:
             fd, self._written = self.file.fileno(), None  # A failed write may be torn.
             self._written = offset, slot[: os.pwrite(fd, slot, offset)]

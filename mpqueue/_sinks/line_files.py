@@ -20,6 +20,7 @@ TAIL = 64
 BLANK = (b"", b"\n")  # The contents of an emptied file. `echo > FILE` leaves a newline.
 CHUNK = 1 << 16
 DECOMPRESSORS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "compression.zstd"}
+DATED = re.compile(r"\.\d{8}-\d{6}-\d{6}")  # See `rotated_names`.
 _MAGIC = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
@@ -27,15 +28,18 @@ def names_of(current: str) -> list[str]:
     """Return the paths of the current file and the rotated files, newest first."""
     directory, base = os.path.split(current)
     stem, extension = map(re.escape, os.path.splitext(base))
-    # For example, app.log.1, app.log-20260101.gz or app.1.log.
+    # For example, app.log.1, app.log-20260101.gz, app.1.log or app.log.gz.
     rotated = re.compile(rf"{stem}({extension}[._-]\d[\d._-]*|[._-]\d[\d._-]*{extension})")
     found = []
     for name in os.listdir(directory):
         plain, suffix = os.path.splitext(name)
-        if rotated.fullmatch(plain if suffix in DECOMPRESSORS else name):
+        plain = plain if suffix in DECOMPRESSORS else name
+        if plain == base != name or rotated.fullmatch(plain):
             path = os.path.join(directory, name)
+            date = DATED.fullmatch(plain.removeprefix(base))
+            age = -int(date[0][1:].replace("-", "")) if date else len(path)
             with contextlib.suppress(FileNotFoundError):
-                found.append((-os.lstat(path).st_mtime_ns, len(path), path))
+                found.append((-os.lstat(path).st_mtime_ns, age, path))
     return [current, *(path for _, _, path in sorted(found))]
 
 
@@ -116,17 +120,6 @@ def summarize(
     return Contents(size, lines, ending, last)
 
 
-def count_entries(
-    file: BinaryIO, position_of: Callable[[bytes], Position | None]
-) -> tuple[int, Position | None]:
-    """Return the number of entries in a file, and the position of the last one."""
-    entries, last = 0, None
-    file.seek(0)
-    for position in filter(None, map(position_of, file)):
-        entries, last = entries + 1, position
-    return entries, last
-
-
 def endings(path: str) -> Iterator[bytes]:
     """Yield the last bytes of the file and of each rotated file that has data, newest first."""
     for name in names_of(path):
@@ -173,3 +166,8 @@ def newest_position(path: str, position_of: Callable[[bytes], Position | None]) 
             if (found := read(name, lambda file: summarize(file, position_of))) and found.last:
                 return found.last
     return None
+
+
+def is_partial_write(found: bytes, data: bytes) -> bool:
+    """Return whether `found` is a prefix of `data`, apart from zeros left by a power cut."""
+    return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))

@@ -21,10 +21,8 @@ I6  F.mark is verified before each batch, refresh and checkpoint. If it is not t
     writer last wrote, the state in memory is obsolete, and the caller must open F again. A restore
     or a deletion thus has the same result whether or not the writer is running.
 
-Rotation finds the first unused name F.N. It renames F.N-1 to F.N, continues downward, and finally
-renames F to F.1. N never exceeds `backups`, so the oldest file is overwritten at that limit. An
-interrupted rotation leaves an unused name, which the next rotation fills. A new F gets the mode,
-owner and group of the previous one, and a new F.mark gets those of F.
+See `rotated_names` for rotation. A new F gets the mode, owner and group of the previous one, and a
+new F.mark gets those of F.
 
 In synced mode, F is flushed after step 2, the checkpoint after step 3, and the directory after each
 rename. Otherwise a power cut may lose or duplicate entries.
@@ -36,8 +34,7 @@ an older copy. P is then moved back, so that those entries can be written again:
 
 - If entries contain their positions, P becomes the position of the last entry that remains. If F
   still has its first line but no complete entry, P returns to its value from before that line. If
-  more entries are gone than can have followed the last one, F has a gap, and the caller decides
-  whether to reset P.
+  `line_audit` finds that earlier entries are gone, the caller decides whether to reset P.
 - If entries do not contain their positions, the loss is detected because F has the same first line
   as before but fewer lines. The caller computes P from the number of lost lines.
 
@@ -61,12 +58,14 @@ import errno
 import fcntl
 import os
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import BinaryIO, Self
 
 from mpqueue import _native
-from mpqueue._sinks import line_files
+from mpqueue._model.ledger import Span
+from mpqueue._sinks import line_files, rotated_names
 from mpqueue._sinks.checkpoint import Checkpoint, CheckpointFile
+from mpqueue._sinks.line_audit import Audit
 from mpqueue._sinks.line_files import (
     CHUNK,
     TAIL,
@@ -97,12 +96,14 @@ class RotatingFile:
         synced: bool,
         max_bytes: int | None = None,
         backups: int | None = None,
+        dated: bool = False,
         private: bool = False,
         position_of: Callable[[bytes], Position | None] | None = None,
         rewind: Rewind | None = None,
         locate: Callable[[Position, bytes], Position] | None = None,
         resume: Callable[[str, Position], Position] | None = None,
-        on_missing: Callable[[], bool] | None = None,
+        sent: Callable[[int, int], Sequence[Span]] | None = None,
+        on_missing: Callable[[bool], bool] | None = None,
         on_warning: Callable[[str], object] = lambda text: None,
     ) -> None:
         """Open or create the file and load its checkpoint.
@@ -115,6 +116,7 @@ class RotatingFile:
             max_bytes: Rotate before an entry that would make the file larger than this, unless the
                 file is empty. None disables rotation.
             backups: The number of rotated files to keep, or None to keep all.
+            dated: Whether rotated files get dated names instead of numbered ones.
             private: Whether a new file gets mode 0600 if there is no earlier file to copy a mode
                 from.
             position_of: Returns the position in a line, or None if the line is not a complete
@@ -127,8 +129,9 @@ class RotatingFile:
                 file, and returns the new position.
             resume: Receives the UUID and the position in the checkpoint, or "" and (0, 0) if there
                 is none, and returns the position to use. It is called before `rewind`.
-            on_missing: Is called if the file was emptied or deleted or has a gap, with no copy. It
-                returns whether to treat all entries as lost, or raises to postpone the decision.
+            sent: `Source.sent`, with which a changed file is compared. It requires `on_missing`.
+            on_missing: Receives True if the file has a gap, or False if all its entries are gone.
+                It returns whether to treat all entries as lost, or raises to postpone the decision.
                 It is used only with `position_of`.
             on_warning: Receives warnings for the operator.
 
@@ -140,7 +143,8 @@ class RotatingFile:
         self._queue = queue
         self._synced = synced
         self._max_bytes = max_bytes
-        self._backups = backups
+        self._backups, self._dated, self._rotated = backups, dated, 0
+        self._audit = Audit(self.path, position_of, sent) if position_of and sent else None
         self._mode = 0o600 if private else 0o666
         self._position_of = position_of
         self._on_missing = on_missing
@@ -152,7 +156,7 @@ class RotatingFile:
         self._choose_position = resume
         self._locate = locate
         self._lines, self._head = 0, Head()
-        self._saved: Position = (0, 0)  # The position in the last checkpoint.
+        self._saved: Checkpoint | None = None  # The last checkpoint.
         self._end = (0, 0)  # The size and the hash of the tail in the last checkpoint.
         # Whether the bytes after `_size` may come from an interrupted batch. If so, the next write
         # compares them with its entries to avoid duplicates.
@@ -299,7 +303,7 @@ class RotatingFile:
         while entries:
             position, data = entries[0]
             found = os.pread(self._fd, len(data), self._size + len(matched))
-            if not found or not _is_partial_write(found, data):
+            if not found or not line_files.is_partial_write(found, data):
                 break
             matched += data
             present, last = present + len(found), position
@@ -379,7 +383,9 @@ class RotatingFile:
         if self._size == len(data):
             # Hash `data` instead of reading the file, which log rotation may already have emptied.
             self._head = head_of(data)
-        if self._position_of or (self._rewind and (self._lines or self._size == len(data))):
+        if self._audit and self._position_of and not self._lines:
+            self._audit.first = (self._position_of(data[: data.find(b"\n")]) or last)[1]
+        if self._audit or (self._rewind and (self._lines or self._size == len(data))):
             self._lines += data.count(b"\n")
         self._write_checkpoint()
 
@@ -387,6 +393,8 @@ class RotatingFile:
         rest = memoryview(data)
         while rest:
             rest = rest[os.write(self._fd, rest) :]
+        if self._audit:
+            self._audit.mtime = os.fstat(self._fd).st_mtime_ns
 
     def _flush(self, fd: int) -> None:
         if self._synced:
@@ -402,15 +410,19 @@ class RotatingFile:
 
     def _rotate(self) -> None:
         """Rotate the files. The current file must have no bytes after the committed size."""
-        free = 1
-        while free != self._backups and os.path.lexists(f"{self.path}.{free}"):
-            free += 1
-        for number in range(free, 0, -1):
-            older = f"{self.path}.{number - 1}" if number > 1 else self.path
-            os.replace(older, f"{self.path}.{number}")
+        if self._dated:
+            self._rotated, name = rotated_names.next_dated(self.path, self._rotated)
+            self._write_checkpoint()
+            steps = [(self.path, name)]
+        else:
+            steps = list(rotated_names.shifts(self.path, self._backups))
+        for old, new in steps:
+            os.replace(old, new)
             self._flush_directory()
         self._open()
         self._write_checkpoint()
+        if self._dated and self._backups:
+            rotated_names.prune_dated(self.path, self._backups)
 
     def _follow(self) -> None:
         """Reopen the file if another program moved or replaced it, or adopt its changed size.
@@ -423,8 +435,10 @@ class RotatingFile:
             named = None
         if named is None or named.st_ino != self._inode:
             self._open()
-        elif named.st_size != self._size:
-            self._check_rotated_copy()
+        elif named.st_size != self._size or (
+            self._audit and self._audit.mtime != named.st_mtime_ns
+        ):
+            self._check_changes()
             self._adopt(named.st_size, same_inode=True)
         else:
             return
@@ -437,7 +451,7 @@ class RotatingFile:
             self._check_previous_file()
         else:
             model = descriptors.stat_first(f"{self.path}.1", f"{self.path}.mark")
-        self._check_rotated_copy()
+        self._check_changes()
         flags = os.O_RDWR | os.O_APPEND | os.O_CLOEXEC
         fd = descriptors.open_or_create(self.path, flags, model, self._mode)
         if self._file is not None:
@@ -456,6 +470,12 @@ class RotatingFile:
         if not self._is_current_file():  # If the file was not rotated, _adopt() checks it.
             self._check_end(self._fd)
 
+    def _check_changes(self) -> None:
+        """Move `position` back over lost entries, or let `on_missing` decide."""
+        self._check_rotated_copy()
+        if self._has_gap():
+            self._decide(gap=True)
+
     def _check_rotated_copy(self) -> None:
         """Look for a rotated copy of the file, and move `position` back if the copy lacks entries.
 
@@ -472,12 +492,7 @@ class RotatingFile:
         if self._on_missing and self.was_deleted():  # No reader can open the original any more.
             undecided, original, intact = True, False, False
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
-            complete = intact or self._has_complete_copy()
-            # A postponed decision does not preserve the tail, which identifies a complete copy.
-            if (undecided or not complete) and self._has_gap():
-                undecided = True
-                break
-            if complete:
+            if intact or self._has_complete_copy():
                 # The current file is a new one, even if it starts with the same line.
                 self._lines, self._head = 0, Head()
                 return
@@ -492,29 +507,30 @@ class RotatingFile:
             found = line_files.read(self.path, line_files.summarize)
             if found and found.size and self._locate is not None:
                 self._move_back(self._locate(self._position, found.ending))
-        elif emptied and self._on_missing is not None:
+        elif emptied and not undecided and self._audit and self._audit.was_copied_empty():
+            self._position = min(self._position, self._start)
+        elif self._on_missing and self._position_of:
+            found = line_files.read(self.path, lambda f: line_files.summarize(f, self._position_of))
+            if emptied or (self._lines and found and found.size and not found.last):
+                self._decide(gap=bool(found and found.last))
+
+    def _decide(self, *, gap: bool) -> None:
+        if self._saved is not None:
             # Save the open question first, because a later rotation would remove the evidence.
-            self._inode, inode, self._undecided = 0, self._inode, True
-            self._write_checkpoint()
-            if self._on_missing():
-                self._position = (0, 0)
-            self._inode, self._undecided = inode, False
+            self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
+            self._require_checkpoint()
+            self._mark.write(self._saved, flush=self._synced)
+            self._turn += 1
+        if self._on_missing and self._on_missing(gap):
+            self._position = (0, 0)
+        self._undecided = False
 
     def _has_gap(self) -> bool:
-        """Return whether the newest file with the same first line lacks entries before its last."""
-        position_of = self._position_of
-
-        def check(file: BinaryIO) -> bool | None:
-            if position_of is None or not self._head.matches(head_of(line := file.readline())):
-                return None
-            entries, last = line_files.count_entries(file, position_of)
-            if last and last[0] < self._saved[0] and entries < self._lines:
-                # An epoch skips many sequence numbers, so only consecutive ones rule out a gap.
-                return entries <= last[1] - (position_of(line) or (0, 1))[1]
-            return last is not None and self._lines - entries > max(0, self._saved[1] - last[1])
-
-        results = (line_files.read(name, check) for name in names_of(self.path) if self._on_missing)
-        return next((result for result in results if result is not None), False)
+        """Return whether the file has changed, and lacks entries that would not be resent."""
+        if not (self._audit and self._saved and self._saved.lines and self.position):
+            return False
+        fd = self._fd if self._file is not None and not self._file.closed else None
+        return self._audit.has_gap(self._saved, self._position[1], fd)
 
     def _rewind_emptied(self, rewind: Rewind) -> None:
         """Move `position` back over the lines of an emptied file that were not repeated before."""
@@ -616,9 +632,6 @@ class RotatingFile:
         is_copy = self._head.matches(head)
         if self._rewind is not None:
             self._count_lines(self._fd, size, same_inode, self._rewind)
-        elif self._position_of is not None and not self._is_counted(self._fd, same_inode):
-            with open(self._fd, "rb", closefd=False) as file:
-                self._lines = line_files.count_entries(file, self._position_of)[0] if size else 0
         self._size, self._head, self._tail = size, head, tail
         if self._tail and not self._tail.endswith(b"\n"):
             self._write_all(b"\n")
@@ -632,6 +645,8 @@ class RotatingFile:
         found = self._move_back_to_last_entry(self._fd, self._size, is_copy)
         if self._position_of is not None and not (found and is_copy):
             self._start = (0, 0) if found else self._position
+        if self._audit and not self._audit.is_unchanged(self._fd, self._saved):
+            self._lines = self._audit.adopt(self._fd, self._position[1])
 
     def _move_back_to_last_entry(self, fd: int, size: int, is_copy: bool) -> bool:
         """Move `position` back to the last entry of a file, and return whether it has any entry.
@@ -646,13 +661,9 @@ class RotatingFile:
         self._position = min(self._position, last or (self._start if is_copy else self._position))
         return last is not None
 
-    def _is_counted(self, fd: int, same_inode: bool) -> bool:
-        """Return whether `_lines` still describes the committed part of a file."""
-        return bool(same_inode and self._lines and bytes_before(fd, self._size) == self._tail)
-
     def _count_lines(self, fd: int, size: int, same_inode: bool, rewind: Rewind) -> None:
         """Count the lines in the first `size` bytes, and move `position` back if some were lost."""
-        intact = self._is_counted(fd, same_inode)
+        intact = same_inode and self._lines and bytes_before(fd, self._size) == self._tail
         start, lines = (self._size, self._lines) if intact and size >= self._size else (0, 0)
         for at in range(start, size, CHUNK):
             lines += os.pread(fd, min(CHUNK, size - at), at).count(b"\n")
@@ -680,12 +691,15 @@ class RotatingFile:
             if queue != self._queue:
                 self._warn(f"{self.path}: the file was written from another queue, {queue}")
             self._head, self._end = Head(saved.head, saved.line), (saved.size, saved.tail)
-            self._start, self._saved = (saved.start_epoch, saved.start_seq), position
-            self._lines = saved.lines if self._rewind or self._position_of else 0
+            self._start, self._saved = (saved.start_epoch, saved.start_seq), saved
+            self._rotated = saved.rotated
+            if self._audit:
+                self._audit.first, self._audit.mtime = saved.first, saved.mtime
+            self._lines = saved.lines if self._rewind or self._audit else 0
             if self._rewind is not None and self._position != position:
                 self._start = (0, 0)
             self._find_interrupted_batch(saved)
-            self._resuming &= queue == self._queue
+            self._resuming = self._resuming and queue == self._queue and not self._has_gap()
         if not self._resuming:
             self._open()
         if saved is None and self._position_of is not None:
@@ -693,6 +707,10 @@ class RotatingFile:
             if last is None:
                 self._start = line_files.newest_position(self.path, self._position_of) or (0, 0)
             self._position = last or self._start
+            if self._audit and self.position:
+                if self._audit.has_gap(None, self._position[1]):
+                    self._decide(gap=True)
+                self._lines = self._audit.adopt(self._fd, self._position[1])
         # Each slot records whether batches are flushed (`synced`), and the previous run may have
         # used a different setting.
         self._write_both_slots()
@@ -767,14 +785,12 @@ class RotatingFile:
             start_epoch=self._start[0],
             start_seq=self._start[1],
             generation=self._generation,
+            rotated=self._rotated,
         )
-        self._end, self._saved = (saved.size, saved.tail), self._position
+        if self._audit:
+            saved = self._audit.recorded_in(saved)
+        self._end, self._saved = (saved.size, saved.tail), saved
         self._require_checkpoint()
         self._mark.write(saved, flush=self._synced and not intent)
         if not intent:
             self._turn = saved.turn
-
-
-def _is_partial_write(found: bytes, data: bytes) -> bool:
-    """Return whether `found` is a prefix of `data`, apart from zeros left by a power cut."""
-    return data.startswith(found) or all(a in (0, b) for a, b in zip(found, data, strict=False))

@@ -66,6 +66,7 @@ class LinesFile:
         # Use the original queue's UUID, so that a restored backup can append to the same file.
         self._queue = source.origin_uuid or source.uuid
         self._decrypted_from, self._acked = source.decrypted_from, source.acked
+        self._sent = source.sent
         try:
             has_checkpoint = self._has_checkpoint()
             kind = linux.filesystem(Path(os.path.realpath(self._path)).parent)
@@ -106,6 +107,8 @@ class LinesFile:
             synced=True,
             max_bytes=self._max_bytes,
             backups=self._backups,
+            dated=True,
+            sent=self._sent,
             private=bool(self._decrypted_from),
             position_of=partial(offset_in, self._queue),
             on_missing=self._must_resend,
@@ -113,13 +116,15 @@ class LinesFile:
         )
         return self._file
 
-    def _must_resend(self) -> bool:
+    def _must_resend(self, gap: bool) -> bool:
         if (choice := self._acked()) is None:
+            problem = "was emptied, replaced or deleted without being renamed first"
+            if gap:
+                problem = "lacks lines at its start or in its middle"
             raise SinkRefused(
-                "the file was emptied or deleted, or lacks lines in its middle, and no readable "
-                "copy is next to it, so unread lines may have been lost. Pass --acked resend to "
-                "send the acked items again, or --acked skip if all lines were saved. To avoid "
-                "this, rename the file first"
+                f"the file {problem}, and no readable copy of the lines is next to it, so unread "
+                "lines may have been lost. Pass --acked resend to send the acked items again, or "
+                "--acked skip if all lines were saved"
             )
         return choice == "resend"
 

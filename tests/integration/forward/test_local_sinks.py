@@ -73,7 +73,7 @@ def test_file_receives_each_record_once_despite_kills_and_rotation(
         process.send_signal(signal.SIGKILL)
         process.wait()
     forward_once(url)
-    rotated = sorted(tmp_path.glob("out.[0-9]*"), key=lambda path: -int(path.suffix[1:]))
+    rotated = sorted(tmp_path.glob("out.[0-9]*"))
     assert len(rotated) > 3
     assert [line["body"] for line in lines(*rotated, tmp_path / "out")] == [
         str(n) for n in range(4000)

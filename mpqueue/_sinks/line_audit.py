@@ -1,0 +1,147 @@
+"""Compare the ids in a changed output file, and in its copies, with the ledger."""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
+from typing import BinaryIO
+
+from mpqueue._model.ledger import Kind, Span, offset_of
+from mpqueue._sinks import line_files
+from mpqueue._sinks.checkpoint import Checkpoint
+from mpqueue._util.descriptors import stat_first
+from mpqueue._util.linux import descriptor_path
+
+Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequence numbers.
+
+
+class Audit:
+    """Detect entries that are missing before the position from which the writer continues.
+
+    Attributes:
+        first: The sequence number of the first entry that the current file must hold.
+        mtime: The modification time of the file when it was last written or scanned.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        position_of: Callable[[bytes], line_files.Position | None],
+        sent: Callable[[int, int], Sequence[Span]],
+    ) -> None:
+        self._path, self._position_of, self._sent = path, position_of, sent
+        self.first = self.mtime = 0
+        self._scanned: tuple[int, Runs] | None = None
+
+    def _scan(self, file: BinaryIO) -> tuple[int, Runs]:
+        mtime = os.fstat(file.fileno()).st_mtime_ns
+        runs = _joined((seq, seq) for _, seq in filter(None, map(self._position_of, file)))
+        return mtime, _joined(sorted(runs))
+
+    def adopt(self, fd: int, until: int) -> int:
+        """Accept the entries of the current file up to `until`, and return their number."""
+        # Reuse the scan that was checked, so that a later change causes another check.
+        scanned, self._scanned = self._scanned, None
+        self.mtime, runs = scanned or line_files.read(_name_of(fd), self._scan) or (0, [])
+        self.first = runs[0][0] if runs else 0
+        return _count(runs, 0, until)
+
+    def is_unchanged(self, fd: int, saved: Checkpoint | None) -> bool:
+        """Return whether an open file is as the checkpoint describes it."""
+        found = os.fstat(fd)
+        state = found.st_ino, found.st_size, found.st_mtime_ns
+        return saved is not None and state == (saved.inode, saved.size, saved.mtime)
+
+    def recorded_in(self, saved: Checkpoint) -> Checkpoint:
+        """Add the attributes to a new checkpoint, which makes the last scan obsolete."""
+        self._scanned = None
+        return saved._replace(first=self.first, mtime=self.mtime)
+
+    def has_gap(self, saved: Checkpoint | None, until: int, fd: int | None = None) -> bool:
+        """Return whether an entry up to `until` is in no file, although a later one remains.
+
+        `fd` is the open file, which may have been moved anywhere. Without a checkpoint, the first
+        entry of the file is unknown, so all entries of the ledger are required.
+        """
+        deleted = f"{self._path} (deleted)"
+        if fd is not None and self.is_unchanged(fd, saved) and descriptor_path(fd) != deleted:
+            return False
+        first, last = (saved.first or saved.start_seq + 1, saved.seq) if saved else (1, until)
+        found: Runs = []
+        end = 0
+        for name in self._names(fd):
+            scanned = line_files.read(name, self._scan)
+            if name == self._path:
+                self._scanned = scanned
+            if scanned is None or not (runs := _clipped(scanned[1], first, last)):
+                continue
+            found = _joined(sorted(found + runs))
+            # An older file can supply an entry, but is not evidence of what happened to this one.
+            if name == self._path or saved is None or scanned[0] >= saved.mtime:
+                end = max(end, min(until, runs[-1][1]))
+            if not self._lacks(found, first, end or until, saved):
+                return False
+        return end > 0
+
+    def was_copied_empty(self) -> bool:
+        """Return whether the last copy before the last write is empty.
+
+        copytruncate leaves such a copy if the first entries arrive between its two steps.
+        """
+        for _ in range(2):  # A copy can be compressed during the first search.
+            for name in line_files.names_of(self._path)[1:]:
+                if (found := stat_first(name)) and found.st_mtime_ns <= self.mtime:
+                    if line_files.read(name, lambda file: file.read(1)) == b"":
+                        return True
+                    break
+        return False
+
+    def _names(self, fd: int | None) -> Iterable[str]:
+        yield self._path
+        if fd is not None and os.fstat(fd).st_nlink:
+            current = stat_first(self._path)
+            if not (current and os.path.samestat(current, os.fstat(fd))):
+                yield _name_of(fd)
+        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+            yield from line_files.names_of(self._path)[1:]
+
+    def _lacks(self, found: Runs, first: int, end: int, saved: Checkpoint | None) -> bool:
+        # The ledger can list entries that the operator has skipped, and it summarizes old ones.
+        # The number of entries in the checkpoint decides those cases.
+        if saved is not None:
+            others = saved.lines - _count(found, first, end)
+            if others <= _count(self._expected(end + 1, saved.seq), 0, saved.seq):
+                return False
+            if others > saved.seq - end:
+                return True
+        return any(_count(found, a, b) <= b - a for a, b in self._expected(first, end))
+
+    def _expected(self, first: int, last: int) -> Runs:
+        spans = (span for span in self._sent(first - 1, last) if span.kind == Kind.SENT)
+        return [(offset_of(span.first)[1], offset_of(span.last)[1]) for span in spans]
+
+
+def _name_of(fd: int) -> str:
+    return f"/proc/self/fd/{fd}"
+
+
+def _joined(runs: Iterable[tuple[int, int]]) -> Runs:
+    result: Runs = []
+    for first, last in runs:
+        if result and result[-1][0] <= first <= result[-1][1] + 1:
+            result[-1] = result[-1][0], max(last, result[-1][1])
+        else:
+            result.append((first, last))
+    return result
+
+
+def _clipped(runs: Runs, first: int, last: int) -> Runs:
+    start = bisect_left(runs, first, key=itemgetter(1))
+    stop = bisect_left(runs, last + 1, key=itemgetter(0))
+    return [(max(a, first), min(b, last)) for a, b in runs[start:stop] if first <= last]
+
+
+def _count(runs: Runs, first: int, last: int) -> int:
+    return sum(b - a + 1 for a, b in _clipped(runs, first, last))

@@ -1,0 +1,104 @@
+"""The file sink detects removed lines, and does not mistake a rotation for a loss."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, forward_once
+from mpqueue._sinks.line_audit import Audit
+from test_final_checks import after_the_first_batch
+
+__all__ = ["forward_once"]  # fixtures
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("sed -i '1d;4d' F", 7),
+        ("sed -i '4d;$d' F", 7),
+        ("sed -i 4d F; rm F.mark", 7),
+        ("sed -i 1d F; mv F F.1", 7),
+        ("echo other >t; mv t F", 7),
+        ("dd if=/dev/zero of=F bs=200 seek=2 count=1 conv=notrunc; touch -d tomorrow F", 7),
+        ("gzip F", 0),
+        ("cp F F.1; sed -i 1,4d F", 0),
+        ("head -3 F >F.1; tail -1 F >t; cat t >F", 0),  # copytruncate during a batch.
+    ],
+)
+def test_lines_without_a_copy_require_a_choice(
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    tmp_path: Path,
+    command: str,
+    code: int,
+    running: bool,
+) -> None:
+    def edit(command: str = command) -> None:
+        subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True)
+
+    q, url = open_queue(), f"file:{tmp_path}/F"
+    q.put_many([b"early"] * 9)
+    q.put_many([b"delayed"] * 9, delay=3600)
+    q.put(b"last")
+    if running:
+        with after_the_first_batch(edit):
+            forward_once(url, "--retry-timeout=60s", code=code)
+    else:
+        forward_once(url)
+        edit()
+    assert "rename the file" not in forward_once(url, code=code)
+    forward_once(url, code=code)
+    forward_once(url, "--acked=skip")
+    q.put_many([b"removed", b"kept"])
+    forward_once(url)
+    edit("cp F t; mv t F")  # The choice still covers the old gap, but not a new one.
+    forward_once(url)
+    edit("sed -i /removed/d F")
+    forward_once(url, code=7)
+
+
+def test_first_lines_that_arrive_during_copytruncate_are_resent(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    (tmp_path / "F.1").touch()
+    open_queue().put(b"1")
+    forward_once(f"file:{tmp_path}/F")
+    (tmp_path / "F").write_bytes(b"")
+    assert "1 resent, 0 lost" in forward_once(f"file:{tmp_path}/F")
+
+
+def test_an_unchanged_file_is_not_scanned(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, url = open_queue(), f"file:{tmp_path}/F"
+    q.put(b"1")
+    forward_once(url)
+    q.put_many([b"2", b"3"])
+    with mock.patch.object(Audit, "_scan", side_effect=AssertionError):
+        forward_once(url, "--batch=1")
+
+
+def test_rotated_names_increase_even_if_the_clock_does_not(
+    open_queue: OpenQueue, forward_once: ForwardOnce, tmp_path: Path
+) -> None:
+    q, url, names = open_queue(), f"file:{tmp_path}/F?max_bytes=1", []
+    q.put_many([b"1", b"2", b"3"])
+    for now in (10**18, 0):
+        with mock.patch("time.time_ns", return_value=now):
+            forward_once(url, "--acked=resend")
+        for path in sorted(tmp_path.glob("F.[0-9]*")):
+            names.append(path.name)
+            path.unlink()
+        (tmp_path / "F").write_bytes(b"")
+    assert len(names) == 4
+    assert names == sorted(set(names))
+    forward_once(f"{url}&backups=1", "--acked=resend", "--allow-weak")
+    (kept,) = tmp_path.glob("F.[0-9]*")
+    assert '"body": "2"' in kept.read_text()
