@@ -12,7 +12,7 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 from mpqueue._sinks import line_files
 from mpqueue._sinks.checkpoint import Checkpoint
 from mpqueue._util.descriptors import stat_first
-from mpqueue._util.linux import descriptor_path
+from mpqueue._util.linux import descriptor_link, descriptor_path
 
 Runs = list[tuple[int, int]]  # Disjoint, ascending, inclusive ranges of sequence numbers.
 
@@ -44,7 +44,7 @@ class Audit:
         """Accept the entries of the current file up to `until`, and return their number."""
         # Reuse the scan that was checked, so that a later change causes another check.
         scanned, self._scanned = self._scanned, None
-        self.mtime, runs = scanned or line_files.read(_name_of(fd), self._scan) or (0, [])
+        self.mtime, runs = scanned or line_files.read(descriptor_link(fd), self._scan) or (0, [])
         self.first = runs[0][0] if runs else 0
         return _count(runs, 0, until)
 
@@ -103,7 +103,7 @@ class Audit:
         if fd is not None and os.fstat(fd).st_nlink:
             current = stat_first(self._path)
             if not (current and os.path.samestat(current, os.fstat(fd))):
-                yield _name_of(fd)
+                yield descriptor_link(fd)
         for _ in range(2):  # A copy can be renamed or compressed during the first search.
             yield from line_files.names_of(self._path)[1:]
 
@@ -121,10 +121,6 @@ class Audit:
     def _expected(self, first: int, last: int) -> Runs:
         spans = (span for span in self._sent(first - 1, last) if span.kind == Kind.SENT)
         return [(offset_of(span.first)[1], offset_of(span.last)[1]) for span in spans]
-
-
-def _name_of(fd: int) -> str:
-    return f"/proc/self/fd/{fd}"
 
 
 def _joined(runs: Iterable[tuple[int, int]]) -> Runs:

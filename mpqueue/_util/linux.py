@@ -87,6 +87,11 @@ def inode_generation(descriptor: int) -> int:
         return 0
 
 
+def descriptor_link(fd: int) -> str:
+    """Return a path that opens the file of a descriptor, even after a rename."""
+    return f"/proc/self/fd/{fd}"
+
+
 def descriptor_path(descriptor: int) -> str:
     """Return the path of an open file."""
     return os.readlink(f"/proc/self/fd/{descriptor}")
