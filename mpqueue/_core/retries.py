@@ -3,8 +3,8 @@
 An application may try to retry an item by putting it again with the same deduplication key or
 `once-id` header. The copy would be discarded, so the retry would never happen.
 
-native/python/put_retry.c states the rules and applies them to `Queue`. This module has the helpers
-that apply the same rules to inboxes, to jobs and to `StoreQueue`.
+native/python/checks/put_retry.c states the rules and applies them to `Queue`. This module has the
+helpers that apply the same rules to inboxes, to jobs and to `StoreQueue`.
 """
 
 from __future__ import annotations

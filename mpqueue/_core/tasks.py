@@ -12,8 +12,8 @@ Invariants:
     An item whose work may have failed with an exception is dead-lettered instead of acked.
     Nothing here refers to the queue handle, so dropping the handle releases the consumer role.
 
-While one thread handles one item at a time, the fast path in native/python/fast_tasks.c replaces
-this module. Call _leave_fast_path() before using the counters or the tracked items.
+While one thread handles one item at a time, the fast path in native/python/consumer/fast_tasks.c
+replaces this module. Call _leave_fast_path() before using the counters or the tracked items.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decide whether a wait for an item or for space can let gevent's other greenlets run.
 
-mpqueue/native/python/waiter.c imports this module only after gevent.monkey has been imported.
+native/python/handle/waiter.c imports this module only after gevent.monkey has been imported.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ SIGINT or SIGTERM counts as an interruption in two cases:
   handler. It cancels the work, and they raise KeyboardInterrupt afterward.
 
 The functions behind signal.signal() and signal.getsignal() are replaced, so that later handlers are
-wrapped too and the application never sees a wrapper. The count is in native/python/interrupts.c.
+wrapped too and the application never sees a wrapper. The count is in
+native/python/checks/interrupts.c.
 """
 
 from __future__ import annotations

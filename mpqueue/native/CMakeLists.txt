@@ -57,12 +57,21 @@ find_package(Python 3.11 REQUIRED
 if(SKBUILD_SABI_COMPONENT)
   set(MPQ_ABI USE_SABI 3.11)
 endif()
-python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI} python/free_threading.c python/semaphore.c
-  python/ack.c python/arguments.c python/array.c python/consumer.c python/dead_letter.c
-  python/delay.c python/encryption_keys.c python/error.c python/handle.c python/headers.c
-  python/item.c python/lease.c python/loss.c python/module.c python/options.c python/put.c
-  python/put_dedup.c python/put_imported.c python/queue.c python/reserve_many.c python/reserved.c
-  python/role.c python/shutdown.c python/stats.c python/view.c python/waiter.c python/yield_check.c
-  python/block_events.c python/fast_tasks.c python/interrupts.c python/put_retry.c)
+python_add_library(_native MODULE WITH_SOABI ${MPQ_ABI}
+  python/support/arguments.c python/support/error.c python/support/free_threading.c
+  python/support/headers.c python/support/process.c python/support/semaphore.c
+  python/support/state.c
+  python/handle/handle.c python/handle/role.c python/handle/waiter.c
+  python/checks/block_events.c python/checks/interrupts.c python/checks/put_retry.c
+  python/checks/shutdown.c python/checks/yield_check.c
+  python/producer/delay.c python/producer/put.c python/producer/put_dedup.c
+  python/producer/put_imported.c python/producer/put_wait.c
+  python/item/ack.c python/item/body.c python/item/item.c python/item/lease.c python/item/nack.c
+  python/item/refund.c python/item/reserved.c python/item/view.c
+  python/consumer/consumer.c python/consumer/fast_tasks.c python/consumer/loss.c
+  python/consumer/redrive.c python/consumer/reserve.c python/consumer/reserve_many.c
+  python/consumer/reserve_run.c python/consumer/settle.c
+  python/queue/encryption_keys.c python/queue/options.c python/queue/queue.c python/queue/stats.c
+  python/module.c)
 target_link_libraries(_native PRIVATE mpqcore)
 install(TARGETS _native DESTINATION mpqueue)

@@ -57,11 +57,12 @@ check-memcheck: $(TESTS:%=$(BUILD)/fast/test_%) | $(BUILD)/fast/canary
 		echo "== $$test"; \
 		$(VALGRIND) $$test; done
 
-BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(wildcard $(NATIVE)/python/*.c))
+BINDING_SOURCES := $(wildcard $(NATIVE)/python/*.c $(NATIVE)/python/*/*.c)
+BINDING := $(patsubst $(NATIVE)/%.c,$(BUILD)/binding/%.o,$(BINDING_SOURCES))
 $(if $(BINDING),,$(error no C sources found in $(NATIVE)/python))
 PYTHON_HEADERS = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')
 binding: $(BUILD)/binding/_native.abi3.so
-$(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS)
+$(BUILD)/binding/%.o: $(NATIVE)/%.c $(CORE_HEADERS) $(wildcard $(NATIVE)/python/*/*.h)
 	@mkdir -p $(@D)
 	$(CC) $(FLAGS) $(ASAN) -fPIC -DPy_LIMITED_API=0x030b0000 -isystem $(PYTHON_HEADERS) -c $< -o $@
 $(BUILD)/binding/_native.abi3.so: $(BINDING) $(asan_core)

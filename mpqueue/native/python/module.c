@@ -2,11 +2,29 @@
  *
  * The module uses multi-phase initialization, heap types and the limited API of Python 3.11,
  * except on free-threaded Python.
- * module.h defines the terms and lists the invariants of the whole extension. */
-#include "python/module.h"
-
-#include <pthread.h>
-#include <unistd.h>
+ *
+ * Each subfolder is a layer that may use only itself and the layers before it: support, handle,
+ * checks, producer, item, consumer and queue. docs/explanation/architecture.md describes them.
+ * python/support/cpython.h states the conventions of the whole extension, and
+ * python/handle/objects.h defines its terms and lists its invariants. */
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/support/free_threading.h"
+#include "python/support/process.h"
+#include "python/support/semaphore.h"
+#include "python/support/state.h"
+#include "python/handle/waiter.h"
+#include "python/checks/block_events.h"
+#include "python/checks/interrupts.h"
+#include "python/checks/shutdown.h"
+#include "python/producer/put.h"
+#include "python/item/item.h"
+#include "python/item/reserved.h"
+#include "python/item/view.h"
+#include "python/consumer/consumer.h"
+#include "python/consumer/fast_tasks.h"
+#include "python/queue/encryption_keys.h"
+#include "python/queue/queue.h"
 
 /* ---- functions ------------------------------------------------------------------------------- */
 
@@ -57,27 +75,6 @@ static PyObject *module_xxh64(PyObject *Py_UNUSED(module), PyObject *args)
     uint64_t hash = mpq_xxh64(view.buf, (size_t)view.len, seed);
     PyBuffer_Release(&view);
     return PyLong_FromUnsignedLongLong(hash);
-}
-
-static pid_t cached_pid; /* 0 if fork() does not keep it up to date */
-
-static void update_pid(void)
-{
-    cached_pid = getpid();
-}
-
-/* Unlike os.register_at_fork(), pthread_atfork() also covers a fork by an embedding C program. */
-static void cache_pid(void)
-{
-    if (pthread_atfork(NULL, NULL, update_pid) == 0)
-        update_pid();
-}
-
-pid_t current_pid(void)
-{
-    static pthread_once_t once = PTHREAD_ONCE_INIT;
-    (void)pthread_once(&once, cache_pid);
-    return cached_pid != 0 ? cached_pid : getpid();
 }
 
 static PyObject *module_getpid(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
@@ -134,22 +131,6 @@ static PyMethodDef functions[] = {
 };
 
 /* ---- module ---------------------------------------------------------------------------------- */
-
-static PyModuleDef definition;
-
-struct state *state_of(PyTypeObject *type)
-{
-    /* A Python subclass has no module state, so search its bases for one of this module's types. */
-    for (; type; type = PyType_GetSlot(type, Py_tp_base)) {
-        PyObject *module = PyType_GetModule(type);
-        if (!module)
-            PyErr_Clear();
-        else if (PyModule_GetDef(module) == &definition)
-            return PyModule_GetState(module);
-    }
-    PyErr_SetString(PyExc_TypeError, "the class must derive from an mpqueue type");
-    return NULL;
-}
 
 static int type_add(PyObject *module, PyType_Spec *spec, PyTypeObject *base, PyTypeObject **type)
 {
@@ -286,5 +267,6 @@ PyMODINIT_FUNC PyInit__native(void)
     if (methods_add_lock(functions) < 0)
         return NULL;
 #endif
+    state_definition = &definition;
     return PyModuleDef_Init(&definition);
 }

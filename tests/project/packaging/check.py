@@ -33,7 +33,7 @@ def check_contents(sdist: Path, wheel: Path) -> None:
     """Check that the sdist has all C sources, and the wheel has only the stable-ABI binary."""
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    native = {str(path.relative_to(ROOT)) for path in ROOT.glob("mpqueue/native/*/*.[ch]")}
+    native = {str(path.relative_to(ROOT)) for path in ROOT.glob("mpqueue/native/**/*.[ch]")}
     assert len(native) >= 100, f"found only {len(native)} C files"
     wanted = native | {"LICENSE", "README.md", "pyproject.toml", "mpqueue/native/CMakeLists.txt"}
     assert wanted <= names, f"missing from the sdist: {sorted(wanted - names)}"

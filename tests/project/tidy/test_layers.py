@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
+import sysconfig
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from instruments import TESTS, make, need
+from instruments import TESTS, make, need, need_sanitizer
 
 NATIVE = TESTS.parent / "mpqueue" / "native"
 LAYERS = (  # lowest first
@@ -23,10 +25,18 @@ LAYERS = (  # lowest first
     "consumer",
     "recovery",
     "queue",
+    "python/support",
+    "python/handle",
+    "python/checks",
+    "python/producer",
+    "python/item",
+    "python/consumer",
+    "python/queue",
     "python",
 )
 FILES = sorted(path.relative_to(NATIVE) for path in NATIVE.rglob("*.[ch]"))
 CORE = [path for path in FILES if path.parts[0] != "python"]
+BINDING = [path for path in FILES if path not in CORE]
 CC = ("cc", "-std=c11", "-D_GNU_SOURCE", "-O0", "-Wall", "-Werror", f"-I{NATIVE}")
 CALLBACKS = {  # The calls that close a cycle. docs/explanation/architecture.md explains each one.
     ("log/flush_timer.c", "log/flush.c"),
@@ -41,7 +51,7 @@ LINUX_ONLY = re.compile(
 
 
 def _level(path: Path) -> int:
-    return LAYERS.index(path.parts[0])
+    return LAYERS.index(str(path.parent))
 
 
 def _code(path: Path) -> str:
@@ -84,13 +94,17 @@ def test_includes_use_full_paths_and_never_point_upward() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-def test_symbol_references_never_point_upward_or_form_a_cycle(build: Path) -> None:
+@pytest.mark.parametrize("part", ["core", "binding"])
+def test_symbol_references_never_point_upward_or_form_a_cycle(build: Path, part: str) -> None:
     """Includes alone cannot show this, because mpq.h declares functions of every layer."""
     need("cc", "nm")
     defined: dict[str, Path] = {}
     used: list[tuple[Path, str]] = []
     objects = {p: build / "fast/core" / p.with_suffix(".o") for p in CORE if p.suffix == ".c"}
-    make("native", build, *map(str, objects.values()))
+    if part == "binding":  # These objects are shared with tests/native/test_binding.py.
+        need_sanitizer("address,undefined", build)
+        objects |= {p: build / "binding" / p.with_suffix(".o") for p in BINDING if p.suffix == ".c"}
+    make("native", build, f"PYTHON={sys.executable}", *map(str, objects.values()))
     for path, output in objects.items():
         for line in subprocess.check_output(["nm", "-gP", output], text=True).splitlines():
             symbol, kind = line.split()[:2]
@@ -111,13 +125,26 @@ def test_symbol_references_never_point_upward_or_form_a_cycle(build: Path) -> No
         if (str(path), str(defined[symbol])) not in CALLBACKS:
             graph.add(path, defined[symbol])
     graph.prepare()  # Raises CycleError.
+    exported = {name for name, path in defined.items() if path in BINDING and name[0] != "_"}
+    assert exported - {symbol for _, symbol in used} <= {"PyInit__native"}, "make these static"
 
 
 @pytest.mark.exhaustive
-def test_every_core_header_compiles_on_its_own() -> None:
+@pytest.mark.timeout(600)
+def test_every_header_compiles_on_its_own() -> None:
     need("cc")
-    headers = [NATIVE / path for path in CORE if path.suffix == ".h"]
-    subprocess.run([*CC, "-fsyntax-only", "-x", "c-header", *headers], check=True)
+    headers = [NATIVE / path for path in FILES if path.suffix == ".h"]
+    python = ("-isystem", sysconfig.get_path("include"))
+    subprocess.run([*CC, *python, "-fsyntax-only", "-x", "c-header", *headers], check=True)
+
+
+def test_the_includes_of_the_binding_form_no_cycle() -> None:
+    """A source file and its header count as one unit."""
+    graph: TopologicalSorter[Path] = TopologicalSorter()
+    for path in BINDING:
+        unit = path.with_suffix(".h")
+        graph.add(unit, *(header for header in _includes(path) if header != unit))
+    graph.prepare()  # Raises CycleError.
 
 
 def test_only_the_binding_includes_python() -> None:
@@ -125,7 +152,7 @@ def test_only_the_binding_includes_python() -> None:
 
 
 def test_the_binding_uses_only_the_public_api() -> None:
-    used = {header.parts[0] for path in FILES if path not in CORE for header in _includes(path)}
+    used = {header.parts[0] for path in BINDING for header in _includes(path)}
     assert used == {"include", "python"}
 
 

@@ -1,0 +1,95 @@
+/* block_events.c - Detect a `with` block that ended normally although its work is unfinished.
+ *
+ * The `with` block of an item or a batch normally acks when it ends without an exception. It must
+ * not ack if it caught Ctrl-C or the cancellation of its task for a shutdown, or if it started a
+ * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
+ * started puts are read when the block begins and compared when it ends.
+ *
+ * I1. Outside an event loop, the checks call into mpqueue's Python code only if `puts_started`
+ *     changed during the block, because that call would double the cost of `with item:`. */
+#include "python/checks/block_events.h"
+
+#include "python/support/error.h"
+#include "python/checks/interrupts.h"
+
+unsigned long long puts_started;
+
+bool may_run_loop(struct state *state)
+{
+    if (!state->running_loop) {
+        PyObject *modules = PyImport_GetModuleDict();
+        if (PyDict_Contains(modules, state->asyncio_name) == 0)
+            return false;
+        PyObject *asyncio = PyErr_Occurred() ? NULL : PyImport_GetModule(state->asyncio_name);
+        PyObject *found = asyncio ? PyObject_GetAttrString(asyncio, "_get_running_loop") : NULL;
+        Py_XDECREF(asyncio);
+        if (!found) {
+            error_ignore();
+            return true;
+        }
+        field_replace(&state->running_loop, found);
+    }
+    PyObject *loop = PyObject_CallNoArgs(state->running_loop);
+    const bool running = loop != Py_None;
+    if (!loop)
+        error_ignore();
+    Py_XDECREF(loop);
+    return running;
+}
+
+static int task_cancellations(struct state *state)
+{
+    if (!may_run_loop(state))
+        return 0;
+    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
+    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
+    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
+    const long result = count ? PyLong_AsLong(count) : 0;
+    error_ignore(); /* An error occurs if the caller is not in an asyncio task. */
+    Py_XDECREF(count);
+    Py_XDECREF(task);
+    Py_XDECREF(asyncio);
+    return (int)result;
+}
+
+struct block_events block_events(struct state *state)
+{
+    interrupts_watch();
+    int cancellations = 0;
+    if (may_run_loop(state)) {
+        PyObject *begin =
+            function_import(&state->begin_block, "mpqueue._util.uncommitted", "begin_block");
+        Py_XDECREF(begin ? PyObject_CallNoArgs(begin) : NULL);
+        error_ignore();
+        cancellations = task_cancellations(state);
+    }
+    return (struct block_events){cancellations, interrupts_count(), puts_started};
+}
+
+int block_is_unfinished(struct state *state, struct block_events before)
+{
+    if (interrupts_count() > before.interrupts ||
+        (task_cancellations(state) > before.cancellations && cancellation_is_shutdown()))
+        return 1;
+    return LIKELY(puts_started == before.puts) ? 0 : refuse_uncommitted(before.puts);
+}
+
+int refuse_uncommitted(unsigned long long before)
+{
+    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
+    PyObject *result =
+        module ? PyObject_CallMethod(module, "refuse_uncommitted", "K", before) : NULL;
+    Py_XDECREF(module);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
+PyObject *module_count_put(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromUnsignedLongLong(++puts_started);
+}
+
+PyObject *module_puts_started(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyLong_FromUnsignedLongLong(puts_started);
+}

@@ -1,0 +1,26 @@
+/* block_events.h - Detect a `with` block that ended normally although its work is unfinished. */
+#ifndef MPQ_PYTHON_CHECKS_BLOCK_EVENTS_H
+#define MPQ_PYTHON_CHECKS_BLOCK_EVENTS_H
+
+#include "python/support/state.h"
+#include "python/handle/objects.h"
+
+/* Returns false only if this thread is certainly not running an asyncio event loop. */
+bool may_run_loop(struct state *state);
+/* Returns the current values of the event counters for this thread and asyncio task. Never
+ * raises. */
+struct block_events block_events(struct state *state);
+/* Checks a `with` block that ended without an exception. `before` holds the event counts from the
+ * start of the block. Returns 0 if the block may ack, 1 if it caught Ctrl-C or a cancellation for a
+ * shutdown, or -1 with an exception set if a put that it started is unfinished. */
+int block_is_unfinished(struct state *state, struct block_events before);
+/* The number of Batch.append() calls and asynchronous puts that this process has started. */
+extern unsigned long long puts_started;
+/* Returns -1 with an exception set if the caller has started a put since `puts_started` had the
+ * value `before`, and that put is unfinished. Otherwise returns 0. This runs Python code. */
+int refuse_uncommitted(unsigned long long before);
+
+PyObject *module_count_put(PyObject *module, PyObject *ignored);
+PyObject *module_puts_started(PyObject *module, PyObject *ignored);
+
+#endif

@@ -1,0 +1,103 @@
+/* interrupts.c - Keep the count of interruptions by SIGINT and SIGTERM.
+ *
+ * mpqueue/_util/interrupts.py wraps the Python handlers of all signals and decides which signals
+ * are interruptions. The count is kept here because every `with item:` block reads it twice.
+ *
+ * I1. Every signal is passed on, so the application behaves as it would without this file.
+ * I2. Only the main thread can wrap an existing Python handler. If another thread comes first, it
+ *     installs a C handler that only sets `signaled`. That happens at most once for each signal,
+ *     so handlers that pass signals on cannot form a cycle. */
+#include "python/checks/interrupts.h"
+
+#include "python/support/error.h"
+#include "python/support/process.h"
+#include "python/checks/shutdown.h"
+
+#include <signal.h>
+#include <stdatomic.h>
+
+static atomic_uint received;
+static atomic_bool signaled;
+static atomic_bool watching; /* whether the main thread has wrapped the handlers */
+static _Thread_local pid_t tried_in; /* the process in which this thread has called watch() */
+static void (*_Atomic next_handler[2])(int); /* indexed by `number == SIGTERM` */
+
+static void note_signal(int number)
+{
+    atomic_store(&signaled, true);
+    next_handler[number == SIGTERM](number);
+}
+
+/* Returns whether the signal's current Python handler, if it has one, is now wrapped. */
+static bool watch(PyObject *module, int number)
+{
+    struct sigaction action;
+    const bool counted = number == SIGINT || number == SIGTERM;
+    if (sigaction(number, NULL, &action) < 0 || (!counted && action.sa_handler == SIG_DFL))
+        return true;
+    PyObject *result = PyObject_CallMethod(module, "watch", "i", number);
+    const bool wrapped = result != NULL, replaced = result == Py_True;
+    Py_XDECREF(result);
+    error_ignore();
+    if (replaced) {
+        /* Wrapping has reset the C handler and its flags, which another library may have set. */
+        (void)sigaction(number, &action, NULL);
+    } else if (!wrapped && counted && !next_handler[number == SIGTERM] &&
+               sigaction(number, NULL, &action) == 0 && (action.sa_flags & SA_SIGINFO) == 0 &&
+               action.sa_handler != SIG_DFL && action.sa_handler != SIG_IGN) {
+        next_handler[number == SIGTERM] = action.sa_handler;
+        action.sa_handler = note_signal;
+        (void)sigaction(number, &action, NULL);
+    }
+    return wrapped;
+}
+
+void interrupts_watch(void)
+{
+    if (LIKELY(atomic_load_explicit(&watching, memory_order_relaxed)) || tried_in == current_pid())
+        return;
+    PyObject *module = PyImport_ImportModule("mpqueue._util.interrupts");
+    error_ignore();
+    if (module) {
+        bool wrapped = true;
+        for (int number = 1; number < NSIG; number++)
+            wrapped &= watch(module, number);
+        if (wrapped)
+            atomic_store_explicit(&watching, true, memory_order_relaxed);
+        Py_DECREF(module);
+    }
+    /* The main thread tries again, because a signal may have interrupted this attempt. */
+    if (!atomic_load_explicit(&watching, memory_order_relaxed) && !is_main_thread())
+        tried_in = current_pid();
+}
+
+unsigned interrupts_count(void)
+{
+    const unsigned count = atomic_load_explicit(&received, memory_order_relaxed);
+    return LIKELY(count == 0) || is_main_thread() ? count : 0;
+}
+
+bool cancellation_is_shutdown(void)
+{
+    return atomic_load(&signaled) || is_shutdown(NULL);
+}
+
+PyObject *module_cancellation_is_shutdown(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    return PyBool_FromLong(cancellation_is_shutdown());
+}
+
+PyObject *module_note_signal(PyObject *Py_UNUSED(module), PyObject *interrupted)
+{
+    if (interrupted == Py_True)
+        atomic_fetch_add(&received, 1);
+    else
+        atomic_store(&signaled, true);
+    Py_RETURN_NONE;
+}
+
+PyObject *module_interrupts(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+{
+    interrupts_watch();
+    return PyLong_FromUnsignedLong(interrupts_count());
+}

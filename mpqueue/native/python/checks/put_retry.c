@@ -1,0 +1,175 @@
+/* put_retry.c - Refuse a put that retries an item but would be discarded as its duplicate.
+ *
+ * An application might try to retry an item with `q.put(item.value, key=item.key)`. The queue would
+ * discard that put as a duplicate, the application would ack the original item, and the job would
+ * be lost. An ordinary duplicate put must still succeed, so a put is treated as a retry only in
+ * these cases:
+ *
+ * - Its key is the very object that `Item.key` last returned in this thread, for the same queue,
+ * and the queue still remembers that key.
+ * - It has a delay, and it duplicates the item of the job that this process runs, or the current
+ *   item of the caller's `contextvars` context while that item is in flight.
+ * - It copies the `once-id` header of an item that an inbox is processing. See _core/retries.py.
+ *
+ * A put that may be either a retry or an ordinary duplicate only logs a warning. That applies to
+ * any other duplicate of an item being processed, to a delayed duplicate of an item that this
+ * process has read past, and to a key from the first delivery of an item in another queue.
+ *
+ * I1. A refused put adds no items, with one exception: if one item of a batch with a delay is
+ *     refused, the other items of the batch are put. The error message says whether that
+ *     happened. */
+#include "python/checks/put_retry.h"
+
+#include "python/support/error.h"
+#include "python/support/state.h"
+#include "python/handle/handle.h"
+
+#include <stdlib.h>
+
+static int refuse(const char *path, bool others_put)
+{
+    return FAIL(PyExc_ValueError,
+                "%s: this put has the deduplication key of the item being processed, so it would "
+                "be discarded as a duplicate; %s. Put it with a different key or, if you have an "
+                "Item, retry it with item.nack(delay=...)",
+                path, others_put ? "only the other items were put" : "nothing was put");
+}
+
+static int warn(PyObject *retries, const char *path)
+{
+    PyObject *result =
+        PyObject_CallMethod(retries, "warn_same_key", "N", PyUnicode_DecodeFSDefault(path));
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
+/* Returns the tuple (key, queue path, attempts) for the last use of Item.key in this thread. */
+static PyObject *last_read(struct state *state)
+{
+    PyObject *thread = PyThreadState_GetDict();
+    return thread ? PyDict_GetItem(thread, (PyObject *)state->item_type) : NULL;
+}
+
+static bool is_from(PyObject *last, const char *path)
+{
+    return strcmp(PyBytes_AsString(PyTuple_GetItem(last, 1)), path) == 0;
+}
+
+static PyObject *key_object(PyObject *last, PyObject *key, const char *path)
+{
+    PyObject *previous = last && is_from(last, path) ? PyTuple_GetItem(last, 0) : NULL;
+    if (previous && PyObject_RichCompareBool(previous, key, Py_EQ) == 1)
+        return Py_NewRef(previous);
+    /* A retry is recognized by the identity of its key, so return a new object. Python would
+     * otherwise use one shared object for all equal one-byte keys. */
+    const Py_ssize_t size = PyBytes_Size(key);
+    PyObject *copy = size < 0 ? NULL : PyBytes_FromStringAndSize(NULL, size);
+    if (copy)
+        memcpy(PyBytes_AsString(copy), PyBytes_AsString(key), (size_t)size);
+    return copy;
+}
+
+PyObject *retry_key_remember(const struct item_object *item, PyObject *key)
+{
+    struct state *state = item->role->state;
+    const char *path = mpq_path(item->role->handle->queue);
+    PyObject *copy = key_object(last_read(state), key, path), *thread = PyThreadState_GetDict();
+    PyObject *last = copy ? Py_BuildValue("(OyI)", copy, path, (unsigned)item->attempts) : NULL;
+    if (!last || (thread && PyDict_SetItem(thread, (PyObject *)state->item_type, last) < 0))
+        Py_CLEAR(copy);
+    Py_XDECREF(last);
+    return copy;
+}
+
+int retry_key_refuse(struct handle *handle, PyObject *key, PyObject *stored)
+{
+    PyObject *last = last_read(handle->state);
+    if (!last || PyTuple_GetItem(last, 0) != key)
+        return 0;
+    const char *path = mpq_path(handle->queue), *bytes = PyBytes_AsString(stored);
+    const bool own = is_from(last, path), repeated = PyLong_AsLong(PyTuple_GetItem(last, 2)) > 1;
+    if (!bytes || handle_join(handle) < 0)
+        return -1;
+    if ((repeated && !own) ||
+        !mpq_dedup_contains(handle->queue, (const uint8_t *)bytes, (size_t)PyBytes_Size(stored)))
+        return 0;
+    if (own)
+        return refuse(path, false);
+    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    const int result = module ? warn(module, path) : -1;
+    Py_XDECREF(module);
+    return result;
+}
+
+void retry_read_record(struct item_object *item, bool entering)
+{
+    size_t length;
+    if (item->settled || (item->blocks && !entering) || !item_ext_find(item, MPQ_EXT_KEY, &length))
+        return;
+    PyObject *record =
+        function_import(&item->role->state->record_read, "mpqueue._core.retries", "record_read");
+    const char *uuid = (const char *)mpq_uuid(item->role->handle->queue);
+    const unsigned long long seq = item->seq;
+    PyObject *token =
+        record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : NULL;
+    if (token)
+        field_replace(&item->read_token, token);
+    else
+        error_ignore();
+}
+
+/* Returns whether the item is unsettled, was read, and was put as `seq`. A requeued or redriven
+ * item has a new seq, but its deduplication key still refers to the seq in its ID. */
+static bool is_original(const struct item_object *item, uint64_t seq)
+{
+    if (item->settled || !item->read_token)
+        return false;
+    if (item->seq == seq || item->origin_seq == seq)
+        return true;
+    size_t length;
+    const uint8_t *origin = item_ext_find(item, MPQ_EXT_ORIGIN, &length);
+    if (!origin || length < 32)
+        return false;
+    uint64_t epoch, first;
+    memcpy(&epoch, origin + 16, sizeof epoch);
+    memcpy(&first, origin + 24, sizeof first);
+    return first == seq && memcmp(origin, mpq_item_uuid(item->role->handle->queue, epoch), 16) == 0;
+}
+
+int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delayed, bool others_put)
+{
+    /* Duplicates are common, so do not call Python in a process that only produces. The worker of a
+     * pool, and a process that has read an item with a key, have already imported the module. */
+    PyObject *name = PyUnicode_FromString("mpqueue._core.retries");
+    PyObject *module = name ? PyImport_GetModule(name) : NULL;
+    if (!module && !PyErr_Occurred() && getenv("MPQUEUE_ID"))
+        module = PyImport_Import(name);
+    Py_XDECREF(name);
+    if (!module)
+        return PyErr_Occurred() ? -1 : 0;
+    const struct item_object *item = handle->items;
+    while (item && !is_original(item, seq))
+        item = item->next;
+    PyObject *token = Py_NewRef(item ? item->read_token : Py_None);
+    const char *path = mpq_path(handle->queue), *uuid = (const char *)mpq_uuid(handle->queue);
+    PyObject *refused =
+        PyObject_CallMethod(module, "check_duplicate", "Ny#KiO", PyUnicode_DecodeFSDefault(path),
+                            uuid, (Py_ssize_t)16, (unsigned long long)seq, (int)delayed, token);
+    const int result = !refused ? -1 : refused == Py_True ? refuse(path, others_put) : 0;
+    Py_XDECREF(refused);
+    Py_DECREF(token);
+    Py_DECREF(module);
+    return result;
+}
+
+int retry_headers_refuse(PyObject *queue, PyObject *body, PyObject *headers)
+{
+    if (!PyDict_Check(headers) || !PyDict_GetItemString(headers, "once-id"))
+        return 0;
+    PyObject *module = PyImport_ImportModule("mpqueue._core.retries");
+    PyObject *result =
+        module ? PyObject_CallMethod(module, "check_put", "OOO", queue, body, headers) : NULL;
+    Py_XDECREF(module);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}

@@ -1,0 +1,253 @@
+/* reserve.c - The Consumer methods that reserve, skip, peek at or wait for the next item.
+ *
+ * A reserve that finds an item immediately keeps the GIL and does not read the clock. Otherwise
+ * it sleeps in the core for short intervals and runs Python's signal handlers between them.
+ *
+ * I1. A Corrupt error that an earlier call saved is raised before another item is reserved. */
+#include "python/consumer/reserve.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/support/state.h"
+#include "python/handle/handle.h"
+#include "python/handle/role.h"
+#include "python/handle/waiter.h"
+#include "python/item/ack.h"
+#include "python/item/item.h"
+#include "python/consumer/loss.h"
+
+/* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
+ * step with the GIL released. */
+#define ONE_PASS_BYTES (16u << 20)
+
+/* ---- waiting --------------------------------------------------------------------------------- */
+
+/* Under gevent, this many rounds of greenlet_sleep() take as long as one sleep in the core. */
+#define GREENLET_ROUNDS 10
+
+int wait_for_items(struct consumer_object *self, uint64_t deadline)
+{
+    PyObject *sleep;
+    if (greenlet_sleeper(self->state, deadline, &sleep) < 0)
+        return -1;
+    struct mpq_call call = {.deadline_ns = sleep ? 0 : deadline};
+    struct mpq_error error;
+    mpq_status status;
+    int more = 0;
+    for (unsigned round = 0;; round++) {
+        PyThreadState *thread = PyEval_SaveThread();
+        status = mpq_reserve_wait(self->role->consumer, &call, &error);
+        PyEval_RestoreThread(thread);
+        if (status == MPQ_TIMEOUT && round == GREENLET_ROUNDS)
+            status = MPQ_OK;
+        if (!sleep || status != MPQ_TIMEOUT || (more = greenlet_sleep(sleep, round, deadline)) <= 0)
+            break;
+        call.deadline_ns = MPQ_DEADLINE_REPEAT;
+    }
+    Py_XDECREF(sleep);
+    if (more < 0 || PyErr_CheckSignals() < 0)
+        return -1;
+    events_report((struct queue_object *)self->queue);
+    if (status == MPQ_OK)
+        return 1;
+    if (status == MPQ_TIMEOUT)
+        return 0;
+    return FAIL_STATUS(self->state, status, &error);
+}
+
+enum operation { OP_RESERVE, OP_PEEK, OP_WAIT, OP_SKIP };
+
+static mpq_status operation_try(struct role *role, enum operation operation,
+                                struct mpq_range *range, struct mpq_buffer *buffer,
+                                struct mpq_item *item, struct mpq_error *error)
+{
+    if (UNLIKELY(role_check(role, error) != MPQ_OK))
+        return MPQ_CLOSED;
+    switch (operation) {
+    case OP_PEEK:
+    case OP_WAIT: return mpq_consumer_peek(role->consumer, item, error);
+    case OP_SKIP: return mpq_skip(role->consumer, &item->seq, error);
+    default: return mpq_reserve_into(role->consumer, range, buffer, item, error);
+    }
+}
+
+/* Retries an operation until it succeeds or times out. Returns 1 on success, 2 if the buffer is
+ * too small, 0 on timeout, or -1 with an exception set. */
+static int operation_wait(struct consumer_object *self, enum operation operation, uint64_t timeout,
+                          struct mpq_range *range, struct mpq_buffer *buffer, struct mpq_item *item)
+{
+    struct role *role = self->role ? self->role : role_of(self);
+    if (UNLIKELY(!role || loss_raise(self) < 0))
+        return -1;
+    struct mpq_error error;
+    mpq_status status = operation_try(role, operation, range, buffer, item, &error);
+    if (LIKELY(status == MPQ_OK))
+        return 1;
+    uint64_t deadline = deadline_after(timeout);
+    bool last = false; /* the deadline has passed, so the next try is the last */
+    for (;; status = operation_try(role, operation, range, buffer, item, &error)) {
+        switch (status) {
+        case MPQ_OK: return 1;
+        case MPQ_TOO_LARGE: return 2;
+        case MPQ_CORRUPT:
+            /* wait() and peek() leave the corrupt data in place. wait() returns true, so that its
+             * caller goes on to reserve, and peek() raises Corrupt. A reserve or skip has already
+             * moved past the data, so it reports the loss. */
+            if (operation == OP_WAIT)
+                return 1;
+            if (operation == OP_PEEK)
+                return FAIL_STATUS(self->state, status, &error);
+            if (loss_report(self, &error, false) < 0)
+                return -1;
+            continue;
+        case MPQ_EMPTY:
+            if (timeout == 0)
+                return 0;
+            break;
+        case MPQ_AGAIN: break;
+        default: return FAIL_STATUS(self->state, status, &error);
+        }
+        if (last)
+            return 0;
+        int more = wait_for_items(self, deadline);
+        if (more < 0)
+            return -1;
+        last = more == 0;
+    }
+}
+
+/* ---- reserving ------------------------------------------------------------------------------- */
+
+/* A small body is copied through a stack buffer, and a larger one directly into a bytes object. */
+inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struct mpq_range *range)
+{
+    for (;;) {
+        struct mpq_item item;
+        uint8_t small[SMALL_BYTES];
+        struct mpq_buffer buffer = {.data = small};
+        if (!self->views) {
+            buffer.bytes = sizeof small;
+            buffer.max_bytes = ONE_PASS_BYTES;
+        }
+        PyObject *body = NULL, *wrapped = NULL;
+        int found = operation_wait(self, OP_RESERVE, timeout, range, &buffer, &item);
+        if (found == 0)
+            Py_RETURN_NONE;
+        if (found == 2) {
+            if (!(body = PyBytes_FromStringAndSize(NULL, buffer.needed_bytes)))
+                return NULL;
+            buffer = (struct mpq_buffer){.data = (uint8_t *)PyBytes_AsString(body),
+                                         .bytes = buffer.needed_bytes};
+            found = operation_wait(self, OP_RESERVE, 0, range, &buffer, &item);
+        }
+        /* Use `body` only if the item filled it exactly. The second reserve can return a different
+         * item than `body` was sized for, for example if the first was corrupt. */
+        if (LIKELY(found > 0)) {
+            const bool filled = body && !item.segment && item.length == Py_SIZE(body);
+            wrapped = item_wrap(self, &item, filled ? body : NULL, false);
+        }
+        Py_XDECREF(body);
+        if (LIKELY(wrapped || PyErr_Occurred()))
+            return wrapped;
+    }
+}
+
+PyObject *consumer_reserve(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                           PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    uint64_t timeout = FOREVER;
+    if (nargs || kwnames) {
+        PyObject *given[ARGUMENTS_MAX];
+        if (arguments_parse(self->state, SIGNATURE_RESERVE, args, nargs, kwnames, given) < 0 ||
+            timeout_parse(given[0], &timeout) < 0)
+            return NULL;
+    }
+    return item_next(self, timeout, NULL);
+}
+
+PyObject *consumer_reserve_range(PyObject *object, PyObject *args)
+{
+    unsigned long long first, end;
+    if (!PyArg_ParseTuple(args, "KK:_reserve_range", &first, &end))
+        return NULL;
+    struct mpq_range range = {.first = first, .end = end};
+    PyObject *item = item_next((struct consumer_object *)object, 0, &range);
+    if (!item)
+        return NULL;
+    first = item != Py_None ? range.next : first;
+    return Py_BuildValue("(NKOO)", item, first, range.incomplete ? Py_True : Py_False,
+                         range.isolating ? Py_True : Py_False);
+}
+
+PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                        PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    PyObject *given[ARGUMENTS_MAX];
+    uint64_t timeout;
+    if (arguments_parse(self->state, SIGNATURE_TAKE, args, nargs, kwnames, given) < 0 ||
+        timeout_parse(given[0], &timeout) < 0)
+        return NULL;
+    PyObject *item = item_next(self, timeout, NULL);
+    if (item == Py_None)
+        return item;
+    if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
+        Py_CLEAR(item); /* an undecodable item must not be acked */
+    if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
+        return item;
+    /* The ack or its sync failed, or a signal handler raised. The item may be acked, so attach it
+     * to the exception, where the caller can still retrieve it. */
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    if (PyObject_SetAttrString(value, "item", item) < 0)
+        PyErr_Clear();
+    PyErr_Restore(type, value, traceback);
+    Py_DECREF(item);
+    return NULL;
+}
+
+PyObject *consumer_peek(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    struct mpq_item item;
+    int found;
+    while ((found = operation_wait(self, OP_PEEK, 0, NULL, NULL, &item)) > 0) {
+        PyObject *wrapped = item_wrap(self, &item, NULL, true);
+        if (wrapped || PyErr_Occurred())
+            return wrapped;
+    }
+    if (found < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+PyObject *consumer_wait(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                        PyObject *kwnames)
+{
+    struct consumer_object *self = (struct consumer_object *)object;
+    PyObject *given[ARGUMENTS_MAX];
+    uint64_t timeout;
+    if (arguments_parse(self->state, SIGNATURE_WAIT, args, nargs, kwnames, given) < 0 ||
+        timeout_parse(given[0], &timeout) < 0)
+        return NULL;
+    struct mpq_item item = {.segment = NULL};
+    int found = operation_wait(self, OP_WAIT, timeout, NULL, NULL, &item);
+    if (found < 0)
+        return NULL;
+    if (found > 0)
+        mpq_segment_release(item.segment);
+    return PyBool_FromLong(found > 0);
+}
+
+PyObject *consumer_skip(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct mpq_item item;
+    int found = operation_wait((struct consumer_object *)object, OP_SKIP, 0, NULL, NULL, &item);
+    if (found > 0)
+        return PyLong_FromUnsignedLongLong(item.seq);
+    if (found < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}

@@ -1,0 +1,102 @@
+/* handle.c - The handle: the core queue that a Queue shares with its consumer and items.
+ *
+ * I1. The core queue is freed only with the last reference to its handle. */
+#include "python/handle/handle.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/handle/waiter.h"
+
+void handle_release(struct handle *handle)
+{
+    if (!handle || --handle->references)
+        return;
+    /* A flush error cannot be raised here, but the core records it for all processes. */
+    struct mpq_call call = {.deadline_ns = FOREVER};
+    PyThreadState *thread = PyEval_SaveThread();
+    (void)mpq_close(handle->queue, &call, NULL);
+    mpq_free(handle->queue);
+    PyEval_RestoreThread(thread);
+    Py_XDECREF(handle->cipher);
+    PyMem_Free(handle);
+}
+
+struct handle *handle_of(struct queue_object *queue)
+{
+    if (LIKELY(queue->handle != NULL))
+        return queue->handle;
+    error_format(queue->state, MPQ_CLOSED, "this queue was never opened");
+    return NULL;
+}
+
+struct handle *handle_if_open(struct queue_object *queue)
+{
+    struct handle *handle = handle_of(queue);
+    if (LIKELY(handle && !handle->closing))
+        return handle;
+    if (handle)
+        error_format(queue->state, MPQ_CLOSED, "%s: this handle was closed; open the queue again",
+                     mpq_path(handle->queue));
+    return NULL;
+}
+
+void events_report(struct queue_object *queue)
+{
+    struct mpq_event_info info;
+    if (queue->handle->closing || PyErr_Occurred())
+        return;
+    uint32_t events = mpq_events_take(queue->handle->queue, &info);
+    if (LIKELY(!events))
+        return;
+    PyObject *done = PyObject_CallMethod((PyObject *)queue, "_report_events", "IKKKKKs",
+                                         (unsigned)events, (unsigned long long)info.lost_items,
+                                         (unsigned long long)info.lost_bytes,
+                                         (unsigned long long)info.lock_holder_pid,
+                                         (unsigned long long)info.torn_items,
+                                         (unsigned long long)info.recovered_at_most,
+                                         mpq_status_name(info.dead_status));
+    if (!done)
+        PyErr_WriteUnraisable((PyObject *)queue);
+    Py_XDECREF(done);
+}
+
+bool control_is_valid(struct handle *handle)
+{
+    struct mpq_error error;
+    if (handle->closing)
+        return true;
+    mpq_status status = mpq_check_control(handle->queue, &error);
+    if (status != MPQ_OK)
+        (void)error_raise(handle->state, status, &error);
+    return status == MPQ_OK;
+}
+
+int handle_join(struct handle *handle)
+{
+    if (LIKELY(handle->closing || mpq_is_joined(handle->queue)))
+        return 0;
+    struct waiter waiter;
+    waiter_begin(&waiter, handle, NULL, FOREVER);
+    const mpq_status status = mpq_ensure_joined(handle->queue, &waiter.call, NULL);
+    /* Ignore errors other than an interruption. The caller's next core call reports them. */
+    return waiter_end(&waiter, status) == MPQ_INTERRUPTED ? -1 : 0;
+}
+
+struct mpq_options handle_options(const struct handle *handle)
+{
+    struct mpq_options options;
+    if (handle->closing)
+        options = handle->last_options;
+    else
+        mpq_options_get(handle->queue, &options);
+    return options;
+}
+
+bool handle_is_encrypted(const struct handle *handle)
+{
+    static const char suffix[] = "+aes";
+    const size_t tail = sizeof suffix - 1;
+    const struct mpq_options options = handle_options(handle);
+    const size_t length = strnlen(options.codec, sizeof options.codec);
+    return length >= tail && memcmp(options.codec + length - tail, suffix, tail) == 0;
+}

@@ -1,0 +1,28 @@
+/* handle.h - The handle: the core queue that a Queue shares with its consumer and items. */
+#ifndef MPQ_PYTHON_HANDLE_HANDLE_H
+#define MPQ_PYTHON_HANDLE_HANDLE_H
+
+#include "python/handle/objects.h"
+
+void handle_release(struct handle *handle);
+/* Passes pending events to Queue._report_events for logging. An exception from that method is
+ * reported as unraisable so that it does not fail the current operation. Does nothing if a close
+ * has started or an exception is already set. */
+void events_report(struct queue_object *queue);
+/* Returns the handle. Raises Closed before __init__ or once a close has started. */
+struct handle *handle_if_open(struct queue_object *queue);
+/* Returns the handle even if it is closed. Raises Closed if __init__ has not run. */
+struct handle *handle_of(struct queue_object *queue);
+/* Checks the control file after values were read from it. Raises and returns false if the file was
+ * truncated or overwritten, in which case those values are invalid. */
+bool control_is_valid(struct handle *handle);
+/* In a forked child, registers the handle as a new member of the queue, with the GIL released.
+ * Without this step, the next core call would register the handle and could block while holding the
+ * GIL. Fails only if a signal handler raised. */
+int handle_join(struct handle *handle);
+/* Returns true if the queue's codec encrypts items, whether or not this handle has the key. */
+bool handle_is_encrypted(const struct handle *handle);
+/* Returns the options of the queue, or the saved options if the handle is closed. */
+struct mpq_options handle_options(const struct handle *handle);
+
+#endif

@@ -1,0 +1,117 @@
+/* objects.h - The structures behind Queue, Consumer and Item, which several layers share.
+ *
+ * A handle is a reference-counted wrapper of the core's queue, and a role is a reference-counted
+ * wrapper of the core's consumer. A try call is a core call that does not block. include/mpq.h
+ * defines token, ticket and extension.
+ *
+ * I1. Reference counts and flags change only while the GIL is held.
+ * I2. Try calls may run with the GIL held. Calls that can sleep or sync release it.
+ * I3. `closing` is set under the GIL before the core starts to close, and no try call starts
+ *     afterward. A try call therefore never overlaps a close.
+ * I4. A core object is freed only with its last reference. A call that races with a close gets
+ *     MPQ_CLOSED and never accesses freed memory. */
+#ifndef MPQ_PYTHON_HANDLE_OBJECTS_H
+#define MPQ_PYTHON_HANDLE_OBJECTS_H
+
+#include "python/support/state.h"
+
+/* A reference-counted wrapper of the core's queue, shared by a Queue and its consumers. */
+struct handle {
+    size_t references;
+    struct mpq_queue *queue;
+    /* The statistics and options at the time of close(), which a closed handle continues to
+     * report. */
+    struct mpq_stats last;
+    struct mpq_options last_options;
+    bool closing; /* set before the core starts to close the queue */
+    PyObject *cipher; /* NULL or a FieldCipher, which must not refer back to the queue */
+    /* close_deferred is set if a signal handler called close() during a blocking call. waiter_end()
+     * then performs the close. */
+    bool close_in_progress, close_deferred;
+    /* A linked list of all Items, for items_refund(). The list owns no references. */
+    struct item_object *items;
+    struct reserved_object *batches; /* a similar list of all batches */
+    struct state *state;
+};
+
+/* A reference-counted wrapper of the core's consumer, shared by a Consumer and its items. */
+struct role {
+    size_t references;
+    struct mpq_consumer *consumer;
+    struct handle *handle;
+    struct state *state;
+    /* Set when the consumer starts to close. Closing the queue sets only handle->closing, so use
+     * role_check(), which tests both flags. */
+    bool closing;
+    bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
+};
+
+struct queue_object {
+    PyObject_HEAD struct handle *handle; /* NULL before __init__ */
+    struct state *state;
+    PyObject *encode; /* NULL, or a callable that converts a value to a body */
+    PyObject *decode; /* NULL, or a callable that returns the value of a TypedItem */
+    PyObject *tasks; /* NULL, or the FastTasks object behind get() */
+};
+
+struct consumer_object {
+    PyObject_HEAD struct role *role; /* NULL before __init__ */
+    struct state *state;
+    PyObject *queue;
+    /* optional callback that receives Corrupt errors, which are then not raised */
+    PyObject *on_loss;
+    PyTypeObject *items; /* the class of delivered items; derives from TypedItem if `typed` */
+    PyObject *pending; /* NULL or an exception that the next reserve raises */
+    size_t batch_bytes; /* size of the last reserve_buffer result, used to size the next one */
+    char views;
+    char opening; /* __init__ is waiting for the role with the GIL released */
+    char typed; /* whether items are decoded by the queue's `decode` callable */
+};
+
+/* A snapshot of event counters. If one of them increases during a `with` block, the work of the
+ * block may be unfinished. See python/checks/block_events.c. */
+struct block_events {
+    int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
+    unsigned interrupts; /* the value of interrupts_count() */
+    unsigned long long puts; /* the value of `puts_started` */
+};
+
+struct item_object {
+    PyObject_HEAD struct role *role;
+    struct item_object *next, **link; /* in handle->items; `link` points to this item */
+    PyObject *body;
+    PyObject *ext; /* NULL or bytes: the frame's extension */
+    /* Optional callback, called with the seq if the item is deallocated while in flight. It returns
+     * true if the consumer's iterator will report the unsettled item. */
+    PyObject *on_drop;
+    /* NULL, or a set with one entry for each output that mpqueue.pipeline has put while processing
+     * this delivery. mpqueue.pipeline uses it to reject a second output with the same destination
+     * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
+    PyObject *outputs;
+    PyObject *headers; /* NULL until Item.headers is read */
+    PyObject *read_token; /* NULL, or the latest result of retries.record_read() for this item */
+    uint64_t seq, epoch, origin_seq, enqueued_at, token;
+    uint32_t attempts;
+    uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */
+    /* The counts when the outermost block was entered. Until then, `puts` is the count at the first
+     * read of the item, or at its delivery if it is unread. */
+    struct block_events entered;
+    char settled;
+    char started; /* the application has read the item's content or entered its `with` block */
+    char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */
+    /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
+     * reject its token as stale. */
+    char acked;
+    char ack_refused; /* an inbox has not yet committed the effect of the item */
+};
+
+/* Returns the value of the item's extension entry of the given type, or NULL if it has none. */
+static inline const uint8_t *item_ext_find(const struct item_object *item, uint16_t type,
+                                           size_t *length)
+{
+    return item->ext ? mpq_extension_find((const uint8_t *)PyBytes_AsString(item->ext),
+                                          (size_t)PyBytes_Size(item->ext), type, length)
+                     : NULL;
+}
+
+#endif

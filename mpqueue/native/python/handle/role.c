@@ -1,0 +1,78 @@
+/* role.c - The role: the core consumer that a Consumer shares with its items.
+ *
+ * I1. A role holds a reference to its handle, so the core queue outlives the core consumer. */
+#include "python/handle/role.h"
+
+#include "python/support/error.h"
+#include "python/handle/handle.h"
+
+void role_destroy(struct role *role)
+{
+    /* Closing persists acks. An error cannot be raised here, but the core records it in the
+     * queue. */
+    PyThreadState *thread = PyEval_SaveThread();
+    (void)mpq_consumer_close(role->consumer, NULL);
+    mpq_consumer_free(role->consumer);
+    PyEval_RestoreThread(thread);
+    handle_release(role->handle);
+    PyMem_Free(role);
+}
+
+mpq_status role_check(const struct role *role, struct mpq_error *error)
+{
+    if (LIKELY(!role->closing && !role->handle->closing))
+        return MPQ_OK;
+    if (error) {
+        *error = (struct mpq_error){.status = MPQ_CLOSED, .pid = -1};
+        (void)snprintf(error->message, sizeof error->message,
+                       "%s: this consumer was closed and its unacked items will be delivered "
+                       "again; call consumer() to open a new one",
+                       mpq_path(role->handle->queue));
+    }
+    return MPQ_CLOSED;
+}
+
+struct role *role_of(struct consumer_object *consumer)
+{
+    struct role *role = consumer->role;
+    if (LIKELY(role && !role->closing && !role->handle->closing))
+        return role;
+    struct mpq_error error = {.message = "this consumer was never opened", .pid = -1};
+    if (role)
+        (void)role_check(role, &error);
+    error_raise(consumer->state, MPQ_CLOSED, &error);
+    return NULL;
+}
+
+int role_sync(struct role *role, bool durable)
+{
+    /* role_check() is not needed here. The caller checked that the consumer was open before its ack
+     * and has held the GIL since then, and a close can start only under the GIL. */
+    if (LIKELY(!durable && !mpq_ack_needs_sync(role->consumer)))
+        return 0;
+    struct mpq_error error;
+    PyThreadState *thread = PyEval_SaveThread();
+    mpq_status status = mpq_consumer_sync(role->consumer, &error);
+    PyEval_RestoreThread(thread);
+    if (status == MPQ_OK)
+        return 0;
+    return FAIL_STATUS(role->state, status, &error);
+}
+
+struct item_object *item_check_owner(struct consumer_object *self, PyObject *object)
+{
+    if (!PyObject_TypeCheck(object, self->state->item_type)) {
+        PyErr_Format(PyExc_TypeError, "only an Item can be acked or nacked, not %R",
+                     (PyObject *)Py_TYPE(object));
+        return NULL;
+    }
+    struct item_object *item = (struct item_object *)object;
+    if (!role_of(self))
+        return NULL;
+    if (LIKELY(item->role == self->role))
+        return item;
+    error_format(self->state, MPQ_STALE,
+                 "item %llu was delivered by another consumer; settle it through that consumer",
+                 (unsigned long long)item->seq);
+    return NULL;
+}

@@ -1,0 +1,137 @@
+/* waiter.c - Blocking core calls, which release the GIL and run Python's signal handlers.
+ *
+ * I1. The waiters of a thread form a stack, because a signal handler can start another call.
+ * I2. If a signal handler closes the queue or consumer that an interrupted call is using, the close
+ *     runs only after this thread's interrupted calls on that handle have ended.
+ * I3. Under gevent, a wait for an item or for space switches greenlets only while the thread has no
+ *     core call in progress. The core's locks, its SIGBUS guard and the stack of waiters are thus
+ *     unused, and other greenlets may use or close the handle as other threads could. */
+#include "python/handle/waiter.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+
+static _Thread_local struct waiter *innermost;
+
+static bool close_is_deferred(const struct waiter *waiter)
+{
+    return (waiter->handle && waiter->handle->close_deferred) ||
+           (waiter->role && waiter->role->close_deferred);
+}
+
+int waiter_report_blocked(PyObject *producer, const struct handle *handle)
+{
+    if (!producer || handle->closing || !mpq_producer_blocked(handle->queue))
+        return 0;
+    PyObject *result = PyObject_CallMethod(producer, "_put_blocked", NULL);
+    Py_XDECREF(result);
+    return result ? 0 : -1;
+}
+
+static int check_signals(void *arg)
+{
+    struct waiter *waiter = arg;
+    PyEval_RestoreThread(waiter->thread);
+    int interrupted = PyErr_CheckSignals();
+    if (!interrupted)
+        interrupted = waiter_report_blocked(waiter->producer, waiter->handle);
+    if (!interrupted && close_is_deferred(waiter)) {
+        error_format(waiter->handle->state, MPQ_CLOSED,
+                     "the queue or consumer was closed by a signal handler during this call");
+        interrupted = -1;
+    }
+    waiter->thread = PyEval_SaveThread();
+    return interrupted;
+}
+
+void waiter_begin(struct waiter *waiter, struct handle *handle, struct role *role,
+                  uint64_t deadline_ns)
+{
+    waiter->call.deadline_ns = deadline_ns;
+    waiter->call.check = check_signals;
+    waiter->call.arg = waiter;
+    waiter->handle = handle;
+    waiter->role = role;
+    waiter->producer = NULL;
+    waiter->outer = innermost;
+    innermost = waiter;
+    waiter->thread = PyEval_SaveThread();
+}
+
+bool waiter_is_active(const struct handle *handle, const struct role *role)
+{
+    for (const struct waiter *at = innermost; at; at = at->outer)
+        if (at->handle == handle && (!role || at->role == role))
+            return true;
+    return false;
+}
+
+/* Performs a close that a signal handler requested. The handler has already returned, so a
+ * failure is reported as an unraisable exception. */
+static void close_now(struct handle *handle, struct role *role)
+{
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    struct mpq_error error;
+    mpq_status status = MPQ_OK;
+    PyThreadState *thread = PyEval_SaveThread();
+    if (role && role->close_deferred)
+        status = mpq_consumer_close(role->consumer, &error);
+    if (status == MPQ_OK && handle->close_deferred) {
+        const struct mpq_call call = {.deadline_ns = FOREVER};
+        status = mpq_close(handle->queue, &call, &error);
+    }
+    PyEval_RestoreThread(thread);
+    handle->close_deferred = false;
+    if (role)
+        role->close_deferred = false;
+    if (status != MPQ_OK) {
+        error_raise(handle->state, status, &error);
+        PyErr_WriteUnraisable(NULL);
+    }
+    PyErr_Restore(type, value, traceback);
+}
+
+mpq_status waiter_end(struct waiter *waiter, mpq_status status)
+{
+    PyEval_RestoreThread(waiter->thread);
+    innermost = waiter->outer;
+    if (close_is_deferred(waiter) && !waiter_is_active(waiter->handle, NULL))
+        close_now(waiter->handle, waiter->role);
+    return PyErr_Occurred() ? MPQ_INTERRUPTED : status;
+}
+
+/* ---- gevent ---------------------------------------------------------------------------------- */
+
+int greenlet_sleeper(struct state *state, uint64_t deadline_ns, PyObject **sleep)
+{
+    *sleep = NULL;
+    if (deadline_ns == 0 || innermost) /* I3 */
+        return 0;
+    PyObject *monkey = PyImport_GetModule(state->gevent_name);
+    PyObject *module = monkey ? PyImport_ImportModule("mpqueue._util.greenlets") : NULL;
+    Py_XDECREF(monkey);
+    error_ignore(); /* Both calls can fail while the interpreter exits. */
+    if (LIKELY(!module))
+        return 0;
+    PyObject *found = PyObject_CallMethod(module, "sleeper", NULL);
+    Py_DECREF(module);
+    if (found == Py_None)
+        Py_DECREF(found);
+    else
+        *sleep = found;
+    return found ? 0 : -1;
+}
+
+int greenlet_sleep(PyObject *sleep, unsigned round, uint64_t deadline_ns)
+{
+    const uint64_t now = mpq_monotonic_ns();
+    if (now >= deadline_ns)
+        return 0;
+    /* Sleep for 0, 1, 2, 4 and 8 ms, and then for 16 ms in every round. */
+    const uint64_t pause = round == 0 ? 0 : UINT64_C(1000000) << (round < 5 ? round - 1 : 4);
+    const uint64_t ns = pause < deadline_ns - now ? pause : deadline_ns - now;
+    PyObject *result = PyObject_CallFunction(sleep, "d", (double)ns / 1e9);
+    Py_XDECREF(result);
+    return result && PyErr_CheckSignals() == 0 ? 1 : -1;
+}

@@ -1,0 +1,82 @@
+/* ack.c - Ack one Item.
+ *
+ * An inbox refuses the ack of an item until it has committed the effect of that item.
+ *
+ * I1. item_ack() never acks an item whose `ack_refused` is set.
+ * I2. Repeating a successful ack does not raise StaleItem. */
+#include "python/item/ack.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/support/state.h"
+#include "python/handle/role.h"
+
+/* The number of items whose `ack_refused` is set. It usually saves items_check_ack() its search. */
+static long acks_refused;
+
+int item_refuse_ack(const struct item_object *item)
+{
+    const unsigned long long seq = item->seq;
+    PyObject *module = PyImport_ImportModule("mpqueue._util.uncommitted");
+    Py_XDECREF(module ? PyObject_CallMethod(module, "refuse_ack", "K", seq) : NULL);
+    Py_XDECREF(module);
+    return -1;
+}
+
+int items_check_ack(const struct role *role, uint64_t seq)
+{
+    for (struct item_object *item = role->handle->items; acks_refused && item; item = item->next)
+        if (item->ack_refused && !item->settled && item->role == role && item->seq < seq)
+            return item_refuse_ack(item);
+    return 0;
+}
+
+PyObject *item_get_ack_refused(PyObject *object, void *Py_UNUSED(closure))
+{
+    return PyBool_FromLong(((struct item_object *)object)->ack_refused);
+}
+
+int item_set_ack_refused(PyObject *object, PyObject *value, void *Py_UNUSED(closure))
+{
+    struct item_object *self = (struct item_object *)object;
+    acks_refused += (value == Py_True) - self->ack_refused;
+    self->ack_refused = value == Py_True;
+    return 0;
+}
+
+int item_ack(struct item_object *item, bool durable)
+{
+    if (UNLIKELY(item->ack_refused))
+        return item_refuse_ack(item);
+    struct mpq_error error;
+    mpq_status status = role_check(item->role, &error);
+    if (LIKELY(status == MPQ_OK))
+        status = mpq_ack(item->role->consumer, item->seq, item->token, &error);
+    if (UNLIKELY(status == MPQ_STALE && item->acked))
+        status = MPQ_OK;
+    if (LIKELY(status == MPQ_OK || status == MPQ_STALE))
+        item->settled = 1;
+    if (LIKELY(status == MPQ_OK)) {
+        item->acked = 1;
+        return role_sync(item->role, durable);
+    }
+    error_raise_item(item->role->state, status, &error);
+    return -1;
+}
+
+PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                          PyObject *kwnames)
+{
+    struct item_object *self = (struct item_object *)object;
+    bool durable = false;
+    if (UNLIKELY(nargs || kwnames)) {
+        PyObject *given[ARGUMENTS_MAX];
+        if (arguments_parse(self->role->state, SIGNATURE_ITEM_ACK, args, nargs, kwnames, given) <
+                0 ||
+            flag_parse(given[0], &durable) < 0)
+            return NULL;
+    }
+    if (item_ack(self, durable) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}

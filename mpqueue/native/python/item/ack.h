@@ -1,0 +1,20 @@
+/* ack.h - Ack one Item. */
+#ifndef MPQ_PYTHON_ITEM_ACK_H
+#define MPQ_PYTHON_ITEM_ACK_H
+
+#include "python/handle/objects.h"
+
+/* Raises UnsettledItem for an item whose `ack_refused` is set, and returns -1. */
+int item_refuse_ack(const struct item_object *item);
+
+PyObject *item_get_ack_refused(PyObject *object, void *closure);
+int item_set_ack_refused(PyObject *object, PyObject *value, void *closure);
+/* Acks the item, and waits for the disk if `durable` or the durability policy requires it. */
+int item_ack(struct item_object *item, bool durable);
+
+PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                          PyObject *kwnames);
+/* Raises UnsettledItem if an unsettled Item of the role before `seq` has `ack_refused` set. */
+int items_check_ack(const struct role *role, uint64_t seq);
+
+#endif

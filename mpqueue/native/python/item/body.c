@@ -1,0 +1,69 @@
+/* body.c - Copy or map the bytes of a reserved item.
+ *
+ * An exporter is the object that provides the memory of a zero-copy body: a View, or a copy as
+ * bytes.
+ *
+ * I1. Bytes from a segment are valid only if item_intact() succeeds after they were copied or
+ *     mapped, because another thread can resolve the item in the meantime. */
+#include "python/item/body.h"
+
+#include "python/support/error.h"
+#include "python/handle/role.h"
+#include "python/item/view.h"
+
+#include <errno.h>
+
+/* Copies with mpq_copy_out(), because the segment file may have been truncated since the item was
+ * verified. That function catches the resulting SIGBUS, and this one then raises OSError. */
+int body_copy_out(void *to, const uint8_t *from, size_t length)
+{
+    bool intact;
+    if (LIKELY(length <= GIL_BYTES)) {
+        intact = mpq_copy_out(to, from, length);
+    } else {
+        PyThreadState *thread = PyEval_SaveThread();
+        intact = mpq_copy_out(to, from, length);
+        PyEval_RestoreThread(thread);
+    }
+    if (LIKELY(intact))
+        return 0;
+    errno = EFAULT;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
+PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
+{
+    if (LIKELY(item->segment == NULL))
+        return PyBytes_FromStringAndSize((const char *)from, (Py_ssize_t)length);
+    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)length);
+    if (!bytes)
+        return NULL;
+    if (body_copy_out(PyBytes_AsString(bytes), from, length) < 0)
+        Py_CLEAR(bytes);
+    return bytes;
+}
+
+PyObject *item_exporter(struct role *role, const struct mpq_item *item)
+{
+    const uint8_t *body;
+    /* An empty item may have no segment. */
+    struct mpq_segment *segment = item->segment ? mpq_item_view(role->consumer, item, &body) : NULL;
+    return segment ? view_new(role->state, segment, body, item->length)
+                   : bytes_copy(item, item->body, item->length);
+}
+
+bool item_intact(struct role *role, const struct mpq_item *item)
+{
+    struct mpq_error error;
+    mpq_status status = role_check(role, &error);
+    if (LIKELY(status == MPQ_OK)) {
+        if (LIKELY(mpq_item_intact(role->consumer, item)))
+            return true;
+        status = mpq_check_item_resolved(role->consumer, &error);
+        if (status == MPQ_OK)
+            return false;
+    }
+    error_raise(role->state, status, &error);
+    return false;
+}

@@ -1,0 +1,40 @@
+/* item.h - The Item and TypedItem types. */
+#ifndef MPQ_PYTHON_ITEM_ITEM_H
+#define MPQ_PYTHON_ITEM_ITEM_H
+
+#include "python/support/cpython.h"
+#include "python/handle/objects.h"
+#include "python/checks/block_events.h"
+#include "python/checks/put_retry.h"
+
+struct typed_object {
+    struct item_object item;
+    PyObject *decode; /* the queue's mpqueue.codecs.registry.Decoder */
+    PyObject *value; /* NULL until the body is decoded */
+};
+
+extern PyType_Spec item_spec;
+extern PyType_Spec typed_item_spec;
+/* Creates an Item and releases item->segment. `body` is NULL or a bytes object that the core has
+ * filled. A peeked item is always copied and is created as settled. On failure, returns NULL and
+ * nacks the item unless it was peeked. If no exception is set, another thread resolved the item
+ * during the copy, and the caller should reserve again. */
+PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *item, PyObject *body,
+                    bool peeked);
+/* Releases an item that was reserved but cannot be passed to the application because of an error.
+ * No attempt is counted and no warning is issued. */
+void item_unreserve(struct item_object *item);
+/* Decodes and caches the value of a TypedItem unless it is already cached. */
+int typed_decode(struct typed_object *typed);
+
+/* Records that the application is reading the item, or entering its `with` block. */
+static inline void item_start(struct item_object *item, bool entering)
+{
+    if (!item->started)
+        item->entered.puts = puts_started;
+    item->started = 1;
+    if (UNLIKELY(item->ext))
+        retry_read_record(item, entering);
+}
+
+#endif

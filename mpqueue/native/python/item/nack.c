@@ -1,0 +1,176 @@
+/* nack.c - Nack or dead-letter one Item.
+ *
+ * A failure reason is a text that describes a failed attempt. It is included in the dead letter.
+ *
+ * I1. An item is marked as rejected even if the arguments of its nack are invalid, so that an
+ *     enclosing `with` block does not ack it. */
+#include "python/item/nack.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/support/state.h"
+#include "python/handle/handle.h"
+#include "python/handle/role.h"
+
+/* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
+ * text, or NULL with an exception set. The text is stored in the bytes object *kept, which the
+ * caller must release. */
+static const char *reason_encode(const struct role *role, PyObject *object, PyObject **kept,
+                                 Py_ssize_t *length)
+{
+    if (!PyUnicode_Check(object)) {
+        PyErr_Format(PyExc_TypeError, "reason must be a str, not %R", (PyObject *)Py_TYPE(object));
+        return NULL;
+    }
+    PyObject *cipher = role->handle->cipher;
+    PyObject *text =
+        cipher ? PyObject_CallMethod(cipher, "encrypt_reason", "O", object) : Py_NewRef(object);
+    *kept = text ? PyUnicode_AsEncodedString(text, "utf-8", "backslashreplace") : NULL;
+    Py_XDECREF(text);
+    if (!*kept)
+        return NULL;
+    *length = PyBytes_Size(*kept);
+    return PyBytes_AsString(*kept);
+}
+
+static void record_reason(struct item_object *item, const char *text, Py_ssize_t length)
+{
+    if (role_check(item->role, NULL) == MPQ_OK)
+        (void)!mpq_record_failure(item->role->consumer, item->seq, item->token, text,
+                                  (size_t)length, NULL);
+}
+
+/* Returns true if an exception's message may be stored as a failure reason. The message can contain
+ * data from the item, so it must not be stored if the queue is encrypted but this handle has no
+ * encryption key. */
+static bool may_quote(const struct role *role)
+{
+    return role->handle->cipher || !handle_is_encrypted(role->handle);
+}
+
+PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value)
+{
+    if (role_check(role, NULL) != MPQ_OK || !mpq_records_failures(role->consumer))
+        return NULL;
+    PyObject *old_type, *old_value, *old_traceback, *kept = NULL;
+    PyErr_Fetch(&old_type, &old_value, &old_traceback);
+    PyObject *name = PyObject_GetAttrString(type, "__name__");
+    const bool quote = name && value && may_quote(role);
+    PyObject *text = quote ? PyUnicode_FromFormat("%S: %S", name, value) : NULL;
+    if (!text && name && (error_ignore(), true)) /* the exception's __str__ may have raised */
+        text = Py_NewRef(name);
+    Py_ssize_t length;
+    if (text)
+        (void)reason_encode(role, text, &kept, &length);
+    Py_XDECREF(text);
+    Py_XDECREF(name);
+    error_ignore();
+    PyErr_Restore(old_type, old_value, old_traceback);
+    return kept;
+}
+
+void item_record_failure(struct item_object *item, PyObject *type, PyObject *value)
+{
+    PyObject *text = failure_text(item->role, type, value);
+    if (text)
+        record_reason(item, PyBytes_AsString(text), PyBytes_Size(text));
+    Py_XDECREF(text);
+}
+
+void item_release_key(struct item_object *item)
+{
+    if (!item->ext || role_check(item->role, NULL) != MPQ_OK ||
+        !mpq_records_failures(item->role->consumer))
+        return;
+    const struct mpq_item_in in = {.ext = (const uint8_t *)PyBytes_AsString(item->ext),
+                                   .ext_length = (uint32_t)PyBytes_Size(item->ext)};
+    PyThreadState *thread = PyEval_SaveThread();
+    mpq_release_exhausted_key(item->role->consumer, item->seq, &in);
+    PyEval_RestoreThread(thread);
+}
+
+int item_nack(struct item_object *item, uint64_t delay_ns)
+{
+    item->rejected = 1;
+    struct mpq_error error;
+    mpq_status status = role_check(item->role, &error);
+    if (LIKELY(status == MPQ_OK)) {
+        struct mpq_consumer *consumer = item->role->consumer;
+        if (delay_ns == DELAY_FROM_BACKOFF)
+            delay_ns = mpq_backoff(item->role->handle->queue, item->attempts);
+        if (LIKELY(delay_ns == 0)) {
+            status = mpq_nack(consumer, item->seq, item->token, &error);
+        } else {
+            PyThreadState *thread = PyEval_SaveThread();
+            status = mpq_nack_delayed(consumer, item->seq, item->token, true, delay_ns, &error);
+            PyEval_RestoreThread(thread);
+        }
+    }
+    if (status == MPQ_OK || status == MPQ_STALE)
+        item->settled = 1;
+    if (status == MPQ_OK) {
+        item_release_key(item);
+        return 0;
+    }
+    error_raise_item(item->role->state, status, &error);
+    return -1;
+}
+
+PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason)
+{
+    uint64_t delay_ns;
+    if (delay_parse(delay, DELAY_FROM_BACKOFF, &delay_ns) < 0)
+        return NULL;
+    if (reason && reason != Py_None) {
+        PyObject *kept;
+        Py_ssize_t length;
+        const char *text = reason_encode(item->role, reason, &kept, &length);
+        if (!text)
+            return NULL;
+        record_reason(item, text, length);
+        Py_DECREF(kept);
+    }
+    if (item_nack(item, delay_ns) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                           PyObject *kwnames)
+{
+    struct item_object *self = (struct item_object *)object;
+    PyObject *given[ARGUMENTS_MAX];
+    self->rejected = 1;
+    if (arguments_parse(self->role->state, SIGNATURE_ITEM_NACK, args, nargs, kwnames, given) < 0)
+        return NULL;
+    return nack_with_reason(self, given[0], given[1]);
+}
+
+PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                                  PyObject *kwnames)
+{
+    struct item_object *self = (struct item_object *)object;
+    PyObject *given[ARGUMENTS_MAX], *kept = NULL;
+    const char *reason = "rejected";
+    Py_ssize_t length = (Py_ssize_t)strlen(reason);
+    self->rejected = 1;
+    if (arguments_parse(self->role->state, SIGNATURE_ITEM_DEAD_LETTER, args, nargs, kwnames,
+                        given) < 0)
+        return NULL;
+    if (given[0] && !(reason = reason_encode(self->role, given[0], &kept, &length)))
+        return NULL;
+    struct mpq_error error;
+    mpq_status status = role_check(self->role, &error);
+    if (status == MPQ_OK) {
+        PyThreadState *thread = PyEval_SaveThread();
+        status = mpq_dead_letter(self->role->consumer, self->seq, self->token, reason,
+                                 (size_t)length, &error);
+        PyEval_RestoreThread(thread);
+    }
+    Py_XDECREF(kept);
+    if (status == MPQ_OK || status == MPQ_STALE || status == MPQ_CORRUPT)
+        self->settled = 1;
+    if (status == MPQ_OK)
+        Py_RETURN_NONE;
+    return error_raise_item(self->role->state, status, &error);
+}

@@ -1,0 +1,25 @@
+/* nack.h - Nack or dead-letter one Item. */
+#ifndef MPQ_PYTHON_ITEM_NACK_H
+#define MPQ_PYTHON_ITEM_NACK_H
+
+#include "python/handle/objects.h"
+
+#define DELAY_FROM_BACKOFF UINT64_MAX /* tells item_nack to use the backoff option */
+
+PyObject *item_method_nack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                           PyObject *kwnames);
+PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                                  PyObject *kwnames);
+/* Records the exception that ended a `with item:` block, for a later dead letter. Never raises. */
+void item_record_failure(struct item_object *item, PyObject *type, PyObject *value);
+/* Formats an exception as the bytes to store in an item's failure history. Returns NULL without
+ * raising if the queue does not record failures or the text cannot be built. */
+PyObject *failure_text(const struct role *role, PyObject *type, PyObject *value);
+/* Nacks the item and marks it as rejected. `delay_ns` may be DELAY_FROM_BACKOFF. */
+int item_nack(struct item_object *item, uint64_t delay_ns);
+/* Releases the deduplication key of an item whose last attempt has just failed. Never raises. */
+void item_release_key(struct item_object *item);
+/* Implements nack(delay, reason). Each of these two arguments may be NULL or None. */
+PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason);
+
+#endif

@@ -1,0 +1,636 @@
+/* reserved.c - The Reserved type: a batch of deliveries without an Item object for each.
+ *
+ * A batch is either a buffer or a run. A buffer holds copies of the bodies and an entry per
+ * item. A run refers to adjacent frames in a segment, which have consecutive sequence numbers
+ * and tokens.
+ *
+ * I1. Items that are still in flight when the batch is deallocated are nacked with a warning.
+ * I2. Only the creating thread can access a buffer until reserved_end is called. */
+#include "python/item/reserved.h"
+
+#include "python/support/error.h"
+#include "python/handle/role.h"
+#include "python/checks/block_events.h"
+#include "python/checks/shutdown.h"
+#include "python/checks/yield_check.h"
+#include "python/item/body.h"
+#include "python/item/nack.h"
+
+#define CHUNK 256u /* maximum number of items per core call */
+
+static uint64_t seq_of(const struct reserved_object *self, size_t index)
+{
+    return self->entries ? self->entries[index].seq : self->seq + index;
+}
+
+static uint64_t token_of(const struct reserved_object *self, size_t index)
+{
+    return self->entries ? self->entries[index].token : self->token + index;
+}
+
+/* ---- construction ---------------------------------------------------------------------------- */
+
+struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject *type)
+{
+    if (!PyType_IsSubtype((PyTypeObject *)type, consumer->state->reserved_type)) {
+        PyErr_SetString(PyExc_TypeError, "type must be a subclass of Reserved");
+        return NULL;
+    }
+    allocfunc allocate = (allocfunc)PyType_GetSlot((PyTypeObject *)type, Py_tp_alloc);
+    struct reserved_object *self = (struct reserved_object *)allocate((PyTypeObject *)type, 0);
+    if (self) {
+        self->role = consumer->role;
+        self->role->references++;
+        self->link = &self->role->handle->batches;
+        if ((self->next = *self->link))
+            self->next->link = &self->next;
+        *self->link = self;
+    }
+    return self;
+}
+
+static int entries_grow(struct reserved_object *self, size_t count)
+{
+    if (count <= self->capacity)
+        return 0;
+    const size_t capacity = count < 2 * self->capacity ? 2 * self->capacity : count;
+    struct reserved_entry *entries = PyMem_Realloc(self->entries, capacity * sizeof *entries);
+    if (!entries)
+        return FAIL_NO_MEMORY();
+    self->entries = entries;
+    self->capacity = capacity;
+    return 0;
+}
+
+int reserved_begin(struct reserved_object *self, size_t bytes)
+{
+    self->data = PyByteArray_FromStringAndSize(NULL, (Py_ssize_t)bytes);
+    return self->data ? entries_grow(self, 1) : -1;
+}
+
+struct mpq_buffer reserved_buffer(struct reserved_object *self)
+{
+    return (struct mpq_buffer){
+        .data = (uint8_t *)PyByteArray_AsString(self->data) + self->used,
+        .bytes = (size_t)PyByteArray_Size(self->data) - self->used,
+    };
+}
+
+/* Appends an item's body to the batch's buffer. Returns 1 on success, 0 if another thread resolved
+ * the item during the copy, or -1 on error. */
+static int body_add(struct reserved_object *self, const struct mpq_item *item)
+{
+    uint8_t *to = reserved_buffer(self).data;
+    /* The core has already copied the item into the buffer, possibly together with extensions. Move
+     * the body so that it directly follows the previous body. */
+    if (LIKELY(!item->segment)) {
+        if (item->body != to)
+            memmove(to, item->body, item->length);
+        return 1;
+    }
+    const size_t needed = self->used + item->length, size = (size_t)PyByteArray_Size(self->data);
+    if (needed > size) {
+        if (PyByteArray_Resize(self->data, (Py_ssize_t)(needed < 2 * size ? 2 * size : needed)) < 0)
+            return -1;
+        to = reserved_buffer(self).data;
+    }
+    /* body_copy_out() may release the GIL. That is safe because the batch has not been returned to
+     * Python yet, so no other thread can access its buffer. */
+    if (body_copy_out(to, item->body, item->length) < 0)
+        return -1;
+    if (item_intact(self->role, item))
+        return 1;
+    return PyErr_Occurred() ? -1 : 0;
+}
+
+int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken)
+{
+    int result = entries_grow(self, self->count + taken);
+    for (uint32_t i = 0; i < taken; i++) {
+        const int added = result < 0 ? -1 : body_add(self, &items[i]);
+        mpq_segment_release(items[i].segment);
+        if (LIKELY(added > 0)) {
+            self->used += items[i].length;
+            self->entries[self->count++] = (struct reserved_entry){
+                .seq = items[i].seq, .token = items[i].token, .end = self->used};
+        } else if (added < 0) {
+            result = -1;
+            if (role_check(self->role, NULL) == MPQ_OK)
+                (void)!mpq_nack(self->role->consumer, items[i].seq, items[i].token, NULL);
+        }
+    }
+    return result;
+}
+
+size_t reserved_end(struct reserved_object *self)
+{
+    (void)PyByteArray_Resize(self->data, (Py_ssize_t)self->used); /* shrinking cannot fail */
+    return self->used;
+}
+
+/* ---- settling -------------------------------------------------------------------------------- */
+
+enum outcome {
+    OUTCOME_ACK = -1,
+    OUTCOME_NACK = MPQ_CAUSE_ITEM, /* The application nacked these items. */
+    OUTCOME_ABANDON = MPQ_CAUSE_UNKNOWN, /* The batch failed as a whole. */
+    OUTCOME_RELEASE = MPQ_CAUSE_NONE
+};
+/* Values of reserved_object.done. DONE means that the item was selected by an ack or nack call, and
+ * ACKED means that an ack also succeeded. */
+enum { DONE = 1, ACKED = 3 };
+
+struct settling {
+    enum outcome outcome;
+    mpq_status status; /* the first error, or MPQ_OK */
+    struct mpq_error error;
+    uint32_t count;
+    uint64_t seqs[CHUNK], tokens[CHUNK];
+    size_t indexes[CHUNK]; /* positions in the batch */
+};
+
+static void settle_gathered(struct reserved_object *self, struct settling *settling)
+{
+    struct mpq_consumer *consumer = self->role->consumer;
+    struct mpq_error error;
+    mpq_status status = MPQ_OK;
+    if (settling->outcome == OUTCOME_ACK) {
+        bool stale[CHUNK];
+        status = mpq_ack_many(consumer, settling->seqs, settling->tokens, settling->count, stale,
+                              &error);
+        if (self->done && (status == MPQ_OK || status == MPQ_STALE))
+            for (uint32_t i = 0; i < settling->count; i++)
+                self->done[settling->indexes[i]] |= stale[i] ? DONE : ACKED;
+    } else {
+        for (uint32_t i = 0; i < settling->count; i++) {
+            struct mpq_error one;
+            const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
+            const mpq_status now =
+                mpq_abandon(consumer, seq, token, (enum mpq_nack_cause)settling->outcome, &one);
+            if (now != MPQ_OK && status == MPQ_OK) {
+                status = now;
+                error = one;
+            }
+        }
+    }
+    if (status != MPQ_OK && settling->status == MPQ_OK) {
+        settling->status = status;
+        settling->error = error;
+    }
+    settling->count = 0;
+}
+
+static void settle_add(struct reserved_object *self, struct settling *settling, size_t index)
+{
+    settling->indexes[settling->count] = index;
+    settling->seqs[settling->count] = seq_of(self, index);
+    settling->tokens[settling->count] = token_of(self, index);
+    if (++settling->count == CHUNK)
+        settle_gathered(self, settling);
+}
+
+/* Passes every item that has not been acked or nacked individually to settle_add(). The caller must
+ * then call settle_gathered() and mark the batch as settled. */
+static void settle_all(struct reserved_object *self, struct settling *settling)
+{
+    if (!self->settled)
+        for (size_t i = 0; i < self->count; i++)
+            if (!self->done || !self->done[i])
+                settle_add(self, settling, i);
+}
+
+static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
+{
+    if (PyBool_Check(object))
+        return FAIL(
+            PyExc_TypeError,
+            "expected positions, not a boolean mask; convert the mask with numpy.flatnonzero()");
+    *index = PyNumber_AsSsize_t(object, PyExc_IndexError);
+    if (*index == -1 && PyErr_Occurred())
+        return -1;
+    if (*index < 0)
+        *index += (Py_ssize_t)self->count;
+    if (*index >= 0 && (size_t)*index < self->count)
+        return 0;
+    return FAIL(PyExc_IndexError, "position %R is out of range for a batch of %zu items", object,
+                self->count);
+}
+
+static int done_allocate(struct reserved_object *self)
+{
+    if (self->done || (self->done = PyMem_Calloc(self->count, 1)))
+        return 0;
+    return FAIL_NO_MEMORY();
+}
+
+/* Converts an index, slice or iterable of indexes to an array, which the caller must free. */
+static Py_ssize_t *positions_of(struct reserved_object *self, PyObject *which, Py_ssize_t *count)
+{
+    Py_ssize_t start = 0, stop = 1, step = 1;
+    PyObject *many = NULL;
+    if (PySlice_Check(which)) {
+        if (PySlice_Unpack(which, &start, &stop, &step) < 0)
+            return NULL;
+        *count = PySlice_AdjustIndices((Py_ssize_t)self->count, &start, &stop, step);
+    } else if (PyIndex_Check(which) && !PySequence_Check(which)) {
+        many = PyTuple_Pack(1, which);
+    } else {
+        many = PySequence_Tuple(which);
+    }
+    if (!PySlice_Check(which) && !many)
+        return NULL;
+    if (many)
+        *count = PyTuple_Size(many);
+    Py_ssize_t *found = PyMem_Malloc((size_t)*count * sizeof *found);
+    if (!found)
+        PyErr_NoMemory();
+    for (Py_ssize_t i = 0; found && i < *count; i++) {
+        found[i] = start + i * step;
+        if (many && index_of(self, PyTuple_GetItem(many, i), &found[i]) < 0) {
+            PyMem_Free(found);
+            found = NULL;
+        }
+    }
+    Py_XDECREF(many);
+    return found;
+}
+
+/* Counts the items in flight. If `any` is true, counting stops at the first one. */
+static size_t count_in_flight(const struct reserved_object *self, bool any)
+{
+    size_t held = 0;
+    if (self->settled || role_check(self->role, NULL) != MPQ_OK)
+        return 0;
+    for (size_t i = 0; i < self->count && !(any && held); i++)
+        if (!self->done || !self->done[i])
+            held += mpq_is_in_flight(self->role->consumer, seq_of(self, i), token_of(self, i));
+    return held;
+}
+
+/* If the batch has items and none of them is in flight, raises StaleItem (ConsumerGone if the
+ * consumer is closed) and returns true. */
+static bool refuse_settled(const struct reserved_object *self, const char *action)
+{
+    if (self->count == 0 || count_in_flight(self, true))
+        return false;
+    struct mpq_error error = {.pid = -1};
+    (void)snprintf(
+        error.message, sizeof error.message,
+        "%s: cannot %s a batch whose %zu items are already settled; settle each batch once",
+        mpq_path(self->role->handle->queue), action, self->count);
+    const mpq_status status = role_check(self->role, &error);
+    error_raise_item(self->role->state, status == MPQ_OK ? MPQ_STALE : status, &error);
+    return true;
+}
+
+static int settle(struct reserved_object *self, PyObject *which, enum outcome outcome, bool durable)
+{
+    struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
+    const bool whole = !which || which == Py_None;
+    Py_ssize_t count = 0, *positions = whole ? NULL : positions_of(self, which, &count);
+    if (!whole && (!positions || done_allocate(self) < 0)) {
+        self->rejected |= outcome != OUTCOME_ACK;
+        PyMem_Free(positions);
+        return -1;
+    }
+    /* Check that the consumer is open only now, because parsing positions can run Python code that
+     * closes it. */
+    struct mpq_error error;
+    mpq_status status = role_check(self->role, &error);
+    if (status != MPQ_OK) {
+        PyMem_Free(positions);
+        error_raise_item(self->role->state, status, &error);
+        return -1;
+    }
+    if (whole && outcome == OUTCOME_NACK && self->settled && refuse_settled(self, "nack"))
+        return -1;
+    /* A nack of several items does not say which of them failed, so record a shared failure. */
+    if (outcome == OUTCOME_NACK && (whole ? count_in_flight(self, false) : (size_t)count) > 1)
+        settling.outcome = OUTCOME_ABANDON;
+    if (whole)
+        settle_all(self, &settling);
+    for (Py_ssize_t i = 0; i < count; i++) {
+        /* Do not repeat an ack, because the core may reject the second ack as stale. */
+        if (outcome != OUTCOME_ACK || self->done[positions[i]] != ACKED)
+            settle_add(self, &settling, (size_t)positions[i]);
+        self->done[positions[i]] |= DONE;
+    }
+    if (settling.count)
+        settle_gathered(self, &settling);
+    PyMem_Free(positions);
+    self->settled |= whole;
+    if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
+        return -1;
+    if (settling.status == MPQ_OK)
+        return 0;
+    error_raise_item(self->role->state, settling.status, &settling.error);
+    return -1;
+}
+
+static void nack_remaining(struct reserved_object *self, enum outcome outcome)
+{
+    struct settling settling = {.outcome = outcome, .status = MPQ_OK, .count = 0};
+    if (role_check(self->role, NULL) == MPQ_OK) {
+        settle_all(self, &settling);
+        if (settling.count)
+            settle_gathered(self, &settling);
+    }
+    self->settled = 1;
+}
+
+void reserved_unreserve(struct reserved_object *self)
+{
+    nack_remaining(self, OUTCOME_RELEASE);
+}
+
+/* Unlike reserved_unreserve(), this leaves `settled` unset, so that a `with` block that is still
+ * running raises ConsumerGone at its end instead of appearing to ack the batch. */
+static void release_remaining(struct reserved_object *self)
+{
+    reserved_unreserve(self);
+    self->settled = 0;
+}
+
+void reserved_refund(struct handle *handle, bool shutdown, bool failed)
+{
+    for (struct reserved_object *batch = handle->batches; batch; batch = batch->next) {
+        if (count_in_flight(batch, true) == 0)
+            continue;
+        if (shutdown)
+            release_remaining(batch);
+        else if (failed)
+            mpq_consumer_set_failed(batch->role->consumer);
+    }
+}
+
+static void reserved_dealloc(PyObject *object)
+{
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (self->link && (*self->link = self->next))
+        self->next->link = self->link;
+    const size_t dropped = count_in_flight(self, false);
+    if (dropped) {
+        PyObject *kind, *value, *traceback;
+        PyErr_Fetch(&kind, &value, &traceback);
+        PyErr_NormalizeException(&kind, &value, &traceback);
+        nack_remaining(self, is_shutdown(value) ? OUTCOME_RELEASE : OUTCOME_ABANDON);
+        if (PyErr_WarnFormat(PyExc_RuntimeWarning, 1,
+                             "%zu reserved items of %s were dropped without ack or nack and will "
+                             "be delivered again; use a `with` block, or call ack() or nack()",
+                             dropped, mpq_path(self->role->handle->queue)) < 0)
+            PyErr_WriteUnraisable((PyObject *)Py_TYPE(object));
+        PyErr_Restore(kind, value, traceback);
+    }
+    PyMem_Free(self->entries);
+    PyMem_Free(self->done);
+    Py_XDECREF(self->data);
+    role_release(self->role);
+    object_free(object);
+}
+
+/* ---- methods --------------------------------------------------------------------------------- */
+
+static PyObject *reserved_ack(PyObject *object, PyObject *args, PyObject *kwargs)
+{
+    static char *names[] = {"which", "durable", NULL};
+    PyObject *which = NULL;
+    int durable = 0;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O$p:ack", names, &which, &durable) ||
+        settle((struct reserved_object *)object, which, OUTCOME_ACK, durable != 0) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static PyObject *reserved_nack(PyObject *object, PyObject *args, PyObject *kwargs)
+{
+    static char *names[] = {"", NULL};
+    struct reserved_object *self = (struct reserved_object *)object;
+    PyObject *which = NULL;
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "|O:nack", names, &which)) {
+        self->rejected = 1;
+        return NULL;
+    }
+    if (settle(self, which, OUTCOME_NACK, false) < 0)
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+static PyObject *reserved_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
+{
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (refuse_settled(self, "enter") || yield_refuse(self->role->state) < 0)
+        return NULL;
+    self->entered = block_events(self->role->state);
+    return Py_NewRef(object);
+}
+
+/* Returns true if the application started a loop over the batch, and an item that the loop did not
+ * reach is still unsettled. */
+static bool has_unread_item(const struct reserved_object *self)
+{
+    for (size_t i = self->reached; self->iterated && i < self->count; i++)
+        if (!self->done || !self->done[i])
+            return true;
+    return false;
+}
+
+static PyObject *refuse_unread(struct reserved_object *self)
+{
+    nack_remaining(self, OUTCOME_RELEASE);
+    PyObject *module = PyImport_ImportModule("mpqueue.exceptions");
+    PyObject *kind = module ? PyObject_GetAttrString(module, "UnsettledItem") : NULL;
+    if (kind)
+        PyErr_Format(kind,
+                     "%s: the loop over a batch ended after %zu of its %zu items, so the `with` "
+                     "block returned the unsettled items to the queue instead of acking them. "
+                     "Before leaving the loop, call batch.nack(slice(position, None)) for the "
+                     "unprocessed items, or batch.ack() if all are finished",
+                     mpq_path(self->role->handle->queue), self->reached, self->count);
+    Py_XDECREF(module);
+    Py_XDECREF(kind);
+    return NULL;
+}
+
+static PyObject *reserved_exit(PyObject *object, PyObject *args)
+{
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
+        PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
+        if (!self->settled)
+            exit_report(self->role, value);
+        const bool failed = !is_shutdown(value);
+        PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
+        for (size_t i = 0; text && !self->settled && i < self->count; i++)
+            if (!self->done || !self->done[i])
+                (void)!mpq_record_failure(self->role->consumer, seq_of(self, i), token_of(self, i),
+                                          PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
+        Py_XDECREF(text);
+        nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
+        Py_RETURN_FALSE;
+    }
+    const int unfinished =
+        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered);
+    if (unfinished) {
+        nack_remaining(self, OUTCOME_RELEASE);
+        return unfinished < 0 ? NULL : Py_NewRef(Py_False);
+    }
+    if (!self->settled && !self->rejected && has_unread_item(self))
+        return refuse_unread(self);
+    if (!self->settled &&
+        settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
+        return NULL;
+    Py_RETURN_FALSE;
+}
+
+static PyObject *reserved_reduce(PyObject *Py_UNUSED(object), PyObject *Py_UNUSED(ignored))
+{
+    return PyErr_Format(PyExc_TypeError,
+                        "cannot pickle reserved items; send their bodies instead, and "
+                        "ack them in the process that reserved them");
+}
+
+static Py_ssize_t reserved_length(PyObject *object)
+{
+    return (Py_ssize_t)((struct reserved_object *)object)->count;
+}
+
+static PyObject *reserved_iter(PyObject *object)
+{
+    ((struct reserved_object *)object)->iterated = 1;
+    return PySeqIter_New(object);
+}
+
+static PyObject *reserved_item(PyObject *object, Py_ssize_t index)
+{
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (index < 0 || (size_t)index >= self->count)
+        return PyErr_Format(PyExc_IndexError,
+                            "position %zd is out of range for a batch of %zu items", index,
+                            self->count);
+    self->reached += (size_t)index == self->reached;
+    Py_buffer view; /* prevents another thread from resizing the buffer during the copy */
+    if (PyObject_GetBuffer(self->data, &view, PyBUF_SIMPLE) < 0)
+        return NULL;
+    size_t from = (size_t)index * self->stride, length = self->length;
+    if (self->entries) {
+        from = index ? self->entries[index - 1].end : 0;
+        length = self->entries[index].end - from;
+    }
+    /* The application may have shrunk the bytearray, which it can reach as batch.data.obj. */
+    PyObject *body =
+        self->entries && (size_t)view.len < self->used
+            ? PyErr_Format(PyExc_BufferError,
+                           "the buffer of this batch was truncated; do not resize batch.data.obj")
+            : PyBytes_FromStringAndSize((const char *)view.buf + from, (Py_ssize_t)length);
+    PyBuffer_Release(&view);
+    return body;
+}
+
+/* ---- attributes ------------------------------------------------------------------------------ */
+
+/* Returns the offsets of the batch's bodies if `offsets` is true, and otherwise the sequence
+ * numbers of its items. The result is a read-only memoryview of 64-bit integers. */
+static PyObject *numbers_new(const struct reserved_object *self, bool offsets)
+{
+    const size_t more = offsets ? 1 : 0; /* offsets have an extra leading 0 */
+    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)((self->count + more) * 8));
+    if (!bytes)
+        return NULL;
+    uint64_t *numbers = (uint64_t *)(void *)PyBytes_AsString(bytes);
+    if (offsets)
+        numbers[0] = 0;
+    for (size_t i = 0; i < self->count; i++)
+        numbers[i + more] = offsets ? self->entries[i].end : self->entries[i].seq;
+    PyObject *memory = PyMemoryView_FromObject(bytes);
+    Py_DECREF(bytes);
+    PyObject *cast = memory ? PyObject_CallMethod(memory, "cast", "s", offsets ? "q" : "Q") : NULL;
+    Py_XDECREF(memory);
+    return cast;
+}
+
+static PyObject *reserved_get_seqs(PyObject *object, void *Py_UNUSED(closure))
+{
+    struct reserved_object *self = (struct reserved_object *)object;
+    if (self->entries)
+        return numbers_new(self, false);
+    return range_new(self->seq, self->count);
+}
+
+static PyObject *reserved_get_offsets(PyObject *object, void *Py_UNUSED(closure))
+{
+    return numbers_new((struct reserved_object *)object, true);
+}
+
+static PyObject *reserved_get_settled(PyObject *object, void *Py_UNUSED(closure))
+{
+    return PyBool_FromLong(count_in_flight((struct reserved_object *)object, true) == 0);
+}
+
+/* ---- type ------------------------------------------------------------------------------------ */
+
+static PyMethodDef reserved_methods[] = {
+    {"ack", (PyCFunction)(void (*)(void))reserved_ack, METH_VARARGS | METH_KEYWORDS,
+     "ack($self, /, which=None, *, durable=False)\n"
+     "--\n\n"
+     "Mark items as processed and remove them from the queue.\n\n"
+     "Args:\n"
+     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
+     "        all items that have not been acked or nacked.\n"
+     "    durable: If true, wait until the acks are on disk. See :meth:`Item.ack`.\n\n"
+     "Raises:\n"
+     "    IndexError: A position is out of range. Nothing is acked.\n"
+     "    StaleItem: A reservation has ended. The other items are still acked."},
+    {"nack", (PyCFunction)(void (*)(void))reserved_nack, METH_VARARGS | METH_KEYWORDS,
+     "nack($self, which=None, /)\n"
+     "--\n\n"
+     "Return items to the queue after a failed attempt.\n\n"
+     "Each item is delivered again after the queue's `backoff`. If the arguments are invalid,\n"
+     "an enclosing `with` block nacks the remaining items instead of acking them.\n\n"
+     "If one call nacks several items, any of them may have caused the failure. Those that\n"
+     "reach `max_attempts` are therefore retried alone before they become dead letters.\n\n"
+     "Args:\n"
+     "    which: A position in the batch, a slice, or an iterable of positions. None selects\n"
+     "        all items that have not been acked or nacked.\n\n"
+     "Raises:\n"
+     "    IndexError: A position is out of range.\n"
+     "    StaleItem: A reservation has ended. The other items are still nacked."},
+    {"__enter__", reserved_enter, METH_NOARGS, NULL},
+    {"__exit__", reserved_exit, METH_VARARGS, NULL},
+    {"__reduce__", reserved_reduce, METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef reserved_members[] = {
+    {"_data", T_OBJECT_EX, offsetof(struct reserved_object, data), READONLY,
+     "The concatenated bodies from _reserve_buffer(), or the frames from _reserve_run()."},
+    {"_stride", T_ULONGLONG, offsetof(struct reserved_object, stride), READONLY,
+     "The distance in bytes between the starts of consecutive bodies from _reserve_run()."},
+    {NULL, 0, 0, 0, NULL},
+};
+
+static PyGetSetDef reserved_attributes[] = {
+    {"seqs", reserved_get_seqs, NULL, "The sequence numbers of the items, in batch order.", NULL},
+    {"_offsets", reserved_get_offsets, NULL,
+     "The start of each body in a buffer, followed by the end of the last one.", NULL},
+    {"settled", reserved_get_settled, NULL, "Whether none of the items is still in flight.", NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
+static PyType_Slot reserved_slots[] = {
+    {Py_tp_doc, "Native base of mpqueue.ReservedBatch and mpqueue.ReservedArray."},
+    {Py_tp_dealloc, reserved_dealloc},
+    {Py_tp_methods, reserved_methods},
+    {Py_tp_members, reserved_members},
+    {Py_tp_getset, reserved_attributes},
+    {Py_tp_iter, reserved_iter},
+    {Py_sq_length, reserved_length},
+    {Py_sq_item, reserved_item},
+    {0, NULL},
+};
+
+PyType_Spec reserved_spec = {
+    .name = "mpqueue._native.Reserved",
+    .basicsize = sizeof(struct reserved_object),
+    .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_DISALLOW_INSTANTIATION,
+    .slots = reserved_slots,
+};

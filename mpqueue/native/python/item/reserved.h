@@ -1,0 +1,51 @@
+/* reserved.h - The Reserved type: a batch of deliveries without an Item object for each. */
+#ifndef MPQ_PYTHON_ITEM_RESERVED_H
+#define MPQ_PYTHON_ITEM_RESERVED_H
+
+#include "python/handle/objects.h"
+
+/* A batch of reserved items. It is either a buffer, which holds copies of the bodies, or a run,
+ * which refers to adjacent frames in a segment. See reserved.c. */
+struct reserved_object {
+    PyObject_HEAD struct role *role;
+    struct reserved_object *next, **link; /* in handle->batches; `link` points to this batch */
+    /* A bytearray if the bodies were copied into a buffer. For a run (see below), bytes or a
+     * View. */
+    PyObject *data;
+    struct reserved_entry {
+        uint64_t seq, token, end; /* `end` is the offset in `data` just past the body */
+    } *entries; /* NULL for a run */
+    uint8_t *done; /* NULL, or a flag per item that is set by ack(which) and nack(which) */
+    /* Only for a run, which is a series of adjacent items of equal size: the first seq, the first
+     * token, and the bytes per frame. */
+    uint64_t seq, token, stride;
+    size_t length; /* run only: the size of each body */
+    size_t count, capacity; /* number of items, and number of entries allocated */
+    size_t used; /* buffer only: the total size of the bodies */
+    size_t reached; /* the number of leading items that the application has read one by one */
+    struct block_events entered; /* the counts when the `with` block was entered */
+    char iterated; /* The application has started a loop over the batch. */
+    char settled; /* the batch was settled as a whole */
+    char rejected; /* A nack had invalid arguments, so the `with` block must not ack any item. */
+};
+
+extern PyType_Spec reserved_spec;
+/* Creates an empty batch. `type` must be a subclass of Reserved. */
+struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject *type);
+/* Allocates the batch's buffer with an initial size of `bytes`. */
+int reserved_begin(struct reserved_object *self, size_t bytes);
+/* Returns the unused part of the buffer, for the core to copy items into. */
+struct mpq_buffer reserved_buffer(struct reserved_object *self);
+/* Adds items and releases their segment references. If an item cannot be added because of an error,
+ * nacks that item and all later ones and returns -1. Omits an item that another thread resolved
+ * during the copy. */
+int reserved_add(struct reserved_object *self, struct mpq_item *items, uint32_t taken);
+/* Shrinks the buffer to fit its contents and returns its size. */
+size_t reserved_end(struct reserved_object *self);
+/* Releases the unsettled items to the queue. No attempt is counted and no warning is issued. */
+void reserved_unreserve(struct reserved_object *self);
+/* The equivalent of items_refund() for batches. The application is always assumed to have started
+ * processing a batch, so its items are released only if `shutdown` is true. */
+void reserved_refund(struct handle *handle, bool shutdown, bool failed);
+
+#endif

@@ -1,0 +1,580 @@
+/* put.c - Queue.put, put_nowait, put_many and _put_rows.
+ *
+ * A put publishes its items and then waits for a flush if the durability policy requires one.
+ * If the queue has no codec and the put does not have to wait, putting a small bytes object keeps
+ * the GIL and allocates only the returned int.
+ *
+ * I1. A put checks that the handle is open after encoding, because an encoder can close the
+ *     queue. */
+#include "python/producer/put.h"
+
+#include "python/support/arguments.h"
+#include "python/support/error.h"
+#include "python/support/free_threading.h"
+#include "python/support/headers.h"
+#include "python/support/state.h"
+#include "python/handle/handle.h"
+#include "python/handle/objects.h"
+#include "python/checks/put_retry.h"
+#include "python/producer/delay.h"
+#include "python/producer/put_batch.h"
+#include "python/producer/put_dedup.h"
+#include "python/producer/put_imported.h"
+#include "python/producer/put_wait.h"
+
+#define BATCH_WITH_GIL 64 /* a batch with more items is copied with the GIL released */
+
+/* ---- bodies ---------------------------------------------------------------------------------- */
+
+/* Detects arrays of Python objects, whose bytes are pointers that a consumer cannot use. In a
+ * PEP 3118 format, 'O' denotes an object except in a field name, which is enclosed in colons. */
+static bool holds_objects(PyObject *object)
+{
+    Py_buffer view;
+    bool found = false, name = false;
+    if (PyObject_GetBuffer(object, &view, PyBUF_FULL_RO) < 0) {
+        PyErr_Clear(); /* NumPy datetime arrays cannot export a format */
+        return false;
+    }
+    for (const char *at = view.format; at && *at && !found; at++) {
+        name ^= *at == ':';
+        found = *at == 'O' && !name;
+    }
+    PyBuffer_Release(&view);
+    return found;
+}
+
+/* Like PyObject_GetBuffer, but raises TypeError if the object cannot be used as a body. */
+static int body_get_buffer(PyObject *object, Py_buffer *view, int flags)
+{
+    const bool buffer = PyObject_CheckBuffer(object);
+    if (buffer) {
+        if (PyObject_GetBuffer(object, view, flags) < 0)
+            return -1;
+        if (view->itemsize < (Py_ssize_t)sizeof(PyObject *) || !holds_objects(object))
+            return 0;
+        PyBuffer_Release(view);
+    }
+    PyObject *name = PyType_GetName(Py_TYPE(object));
+    if (name)
+        PyErr_Format(PyExc_TypeError,
+                     "an item must be a bytes-like object, not %U%s; encode it first, or give the "
+                     "queue a codec",
+                     name, buffer ? " that contains Python objects" : "");
+    Py_XDECREF(name);
+    return -1;
+}
+
+PyObject *module_body_of(PyObject *Py_UNUSED(module), PyObject *object)
+{
+    Py_buffer view;
+    if (body_get_buffer(object, &view, PyBUF_FULL_RO) < 0)
+        return NULL;
+    PyBuffer_Release(&view);
+    return PyBytes_FromObject(object);
+}
+
+/* Points *in at the object's bytes. The caller must release `view` if view->obj is not NULL. */
+static inline __attribute__((always_inline)) int
+body_borrow(struct state *state, PyObject *object, struct mpq_item_in *in, Py_buffer *view)
+{
+    Py_ssize_t size;
+    view->obj = NULL;
+    in->ext = NULL;
+    in->ext_length = 0;
+    in->delayed = false;
+    in->enqueued_at = 0;
+    if (LIKELY(PyBytes_CheckExact(object))) {
+        in->body = PyBytes_AsString(object);
+        size = Py_SIZE(object);
+    } else {
+        if (body_get_buffer(object, view, PyBUF_SIMPLE) < 0) {
+            view->obj = NULL;
+            return -1;
+        }
+        in->body = view->buf;
+        size = view->len;
+    }
+    if (UNLIKELY((uint64_t)size > UINT32_MAX)) {
+        if (view->obj)
+            PyBuffer_Release(view);
+        error_format(
+            state, MPQ_TOO_LARGE,
+            "an item of %zd bytes is too large for the file format (4 GiB); split the item", size);
+        return -1;
+    }
+    in->length = (uint32_t)size;
+    return 0;
+}
+
+/* ---- one item -------------------------------------------------------------------------------- */
+
+static mpq_status one_claim(struct queue_object *self, const struct mpq_item_in *in,
+                            uint64_t timeout, uint64_t *seq, uint64_t *ticket,
+                            struct mpq_error *error)
+{
+    struct mpq_queue *queue = self->handle->queue;
+    if (LIKELY(in->length <= GIL_BYTES)) {
+        const mpq_status status = mpq_put_try(queue, in, seq, ticket, error);
+        /* If the queue is full, make the blocking call below even with a timeout of 0, because only
+         * that call counts the rejected put in the statistics. */
+        if (LIKELY(status != MPQ_AGAIN && status != MPQ_FULL))
+            return status;
+    }
+    return put_wait(self, in, 1, NULL, deadline_after(timeout), seq, ticket, error);
+}
+
+static PyObject *one_put(struct queue_object *self, const struct mpq_item_in *in, uint64_t timeout,
+                         bool drop, bool keyed, bool delayed)
+{
+    uint64_t seq, ticket;
+    struct mpq_error error;
+    bool duplicate = false;
+    mpq_status status =
+        UNLIKELY(keyed) ? dedup_claim(self, in, timeout, true, &seq, &duplicate, &ticket, &error)
+                        : one_claim(self, in, timeout, &seq, &ticket, &error);
+    if (UNLIKELY(duplicate) && (status == MPQ_OK || status == MPQ_FLUSH) &&
+        retry_duplicate_check(self->handle, seq, delayed, false) < 0)
+        return NULL;
+    if (status == MPQ_FLUSH) {
+        status = flush_wait(self, ticket, &error);
+        if (UNLIKELY(status == MPQ_INTERRUPTED))
+            return raise_with_accepted(1);
+        if (UNLIKELY(status != MPQ_OK))
+            error.accepted = 1;
+    }
+    if (LIKELY(status == MPQ_OK))
+        return PyLong_FromUnsignedLongLong(seq);
+    if (status == MPQ_FULL && drop) {
+        if (!self->handle->closing)
+            mpq_count_dropped(self->handle->queue, 1);
+        Py_RETURN_NONE;
+    }
+    return error_raise(self->state, status, &error);
+}
+
+static PyObject *object_put(struct queue_object *self, PyObject *object, uint64_t timeout,
+                            bool drop, PyObject *headers, PyObject *key, uint64_t delay)
+{
+    struct mpq_item_in in;
+    Py_buffer view;
+    PyObject *encoded = NULL, *result = NULL;
+    uint8_t *ext = NULL;
+    if (self->encode) {
+        /* Hold a reference during the call, because the encoder may reassign queue._encode. */
+        PyObject *encode = Py_NewRef(self->encode);
+        object = encoded = UNLOCKED(PyObject_CallFunctionObjArgs(encode, object, NULL));
+        Py_DECREF(encode);
+        if (!encoded)
+            return NULL;
+    }
+    if (body_borrow(self->state, object, &in, &view) == 0) {
+        const bool keyed = key && key != Py_None;
+        if ((!headers || headers == Py_None ||
+             (headers_encode(headers, &ext, &in.ext_length) == 0 &&
+              retry_headers_refuse((PyObject *)self, object, headers) == 0)) &&
+            (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
+            delay_append(delay, &ext, &in) == 0) {
+            in.ext = ext;
+            /* Check that the queue is open only now, because the steps above can run Python code
+             * that closes it. */
+            if (LIKELY(handle_if_open(self) != NULL))
+                result = one_put(self, &in, timeout, drop, keyed, delay != 0);
+        }
+        PyMem_Free(ext);
+        if (view.obj)
+            PyBuffer_Release(&view);
+    }
+    Py_XDECREF(encoded);
+    return result;
+}
+
+/* The fast path for a put whose only argument is the item. */
+static inline PyObject *plain_put(struct queue_object *self, PyObject *object, uint64_t timeout)
+{
+    if (UNLIKELY(self->encode || !PyBytes_CheckExact(object) || Py_SIZE(object) > GIL_BYTES))
+        return object_put(self, object, timeout, false, NULL, NULL, 0);
+    const struct mpq_item_in in = {.body = PyBytes_AsString(object),
+                                   .length = (uint32_t)Py_SIZE(object)};
+    return handle_if_open(self) ? one_put(self, &in, timeout, false, false, false) : NULL;
+}
+
+static int on_full_parse(struct state *state, PyObject *object, bool *drop)
+{
+    *drop = false;
+    if (!object || object == state->raise)
+        return 0;
+    if (PyUnicode_Check(object)) {
+        if (object == state->drop || PyUnicode_Compare(object, state->drop) == 0) {
+            *drop = true;
+            return 0;
+        }
+        if (PyUnicode_Compare(object, state->raise) == 0)
+            return 0;
+    }
+    return FAIL(PyExc_ValueError, "on_full must be 'raise' or 'drop', not %R", object);
+}
+
+PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    if (LIKELY(nargs == 1 && !kwnames))
+        return plain_put(self, args[0], FOREVER);
+    PyObject *given[ARGUMENTS_MAX];
+    bool block = true, drop;
+    uint64_t timeout, delay;
+    if (arguments_parse(self->state, SIGNATURE_PUT, args, nargs, kwnames, given) < 0 ||
+        flag_parse(given[1], &block) < 0 || timeout_parse(given[2], &timeout) < 0 ||
+        on_full_parse(self->state, given[3], &drop) < 0 || delay_parse(given[6], 0, &delay) < 0)
+        return NULL;
+    if (drop && (!given[2] || given[2] == Py_None))
+        block = false; /* on_full="drop" waits only if a timeout is given */
+    return object_put(self, given[0], block ? timeout : 0, drop, given[4], given[5], delay);
+}
+
+PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                           PyObject *kwnames)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    if (LIKELY(nargs == 1 && !kwnames))
+        return plain_put(self, args[0], 0);
+    PyObject *given[ARGUMENTS_MAX];
+    bool drop;
+    uint64_t delay;
+    if (arguments_parse(self->state, SIGNATURE_PUT_NOWAIT, args, nargs, kwnames, given) < 0 ||
+        on_full_parse(self->state, given[1], &drop) < 0 || delay_parse(given[4], 0, &delay) < 0)
+        return NULL;
+    return object_put(self, given[0], 0, drop, given[2], given[3], delay);
+}
+
+/* ---- two-phase put --------------------------------------------------------------------------- */
+
+/* Implements Queue._claim(), which publishes an encoded body without waiting for its flush. The
+ * docstring in python/queue/queue.c describes the arguments and the result. */
+PyObject *queue_claim(PyObject *object, PyObject *args)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    PyObject *body, *headers, *wait, *key = Py_None, *delay_arg = Py_None, *metadata = Py_None;
+    PyObject *result = NULL;
+    int import_key = 0;
+    if (!PyArg_ParseTuple(args, "OOO|OOOp:_claim", &body, &headers, &wait, &key, &delay_arg,
+                          &metadata, &import_key))
+        return NULL;
+    struct mpq_item_in in;
+    Py_buffer view;
+    uint64_t timeout, delay, seq, ticket;
+    if (timeout_parse(wait, &timeout) < 0 || delay_parse(delay_arg, 0, &delay) < 0 ||
+        body_borrow(self->state, body, &in, &view) < 0)
+        return NULL;
+    uint8_t *ext = NULL;
+    struct mpq_error error;
+    const bool keyed = key != Py_None;
+    if ((headers == Py_None || headers_encode(headers, &ext, &in.ext_length) == 0) &&
+        (!keyed || dedup_key_append(self->handle, key, &ext, &in.ext_length) == 0) &&
+        delay_append(delay, &ext, &in) == 0 &&
+        (metadata == Py_None || imported_metadata_append(metadata, import_key, &ext, &in) == 0) &&
+        handle_if_open(self)) {
+        in.ext = ext;
+        mpq_status status = MPQ_AGAIN;
+        bool duplicate = false;
+        if (keyed)
+            status =
+                dedup_claim(self, &in, timeout, wait != Py_None, &seq, &duplicate, &ticket, &error);
+        else if (wait != Py_None)
+            status = one_claim(self, &in, timeout, &seq, &ticket, &error);
+        else if (in.length <= GIL_BYTES)
+            status = mpq_put_try(self->handle->queue, &in, &seq, &ticket, &error);
+        if (duplicate && metadata != Py_None)
+            seq = 0;
+        if (duplicate && metadata == Py_None && (status == MPQ_OK || status == MPQ_FLUSH) &&
+            retry_duplicate_check(self->handle, seq, delay != 0, false) < 0)
+            result = NULL;
+        else if (status == MPQ_OK)
+            result = Py_BuildValue("(KO)", (unsigned long long)seq, Py_None);
+        else if (status == MPQ_FLUSH)
+            result = Py_BuildValue("(KK)", (unsigned long long)seq, (unsigned long long)ticket);
+        else if (wait == Py_None && (status == MPQ_AGAIN || status == MPQ_FULL))
+            result = Py_NewRef(Py_None);
+        else
+            error_raise(self->state, status, &error);
+    }
+    PyMem_Free(ext);
+    if (view.obj)
+        PyBuffer_Release(&view);
+    return result;
+}
+
+PyObject *queue_await_flush(PyObject *object, PyObject *number)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    uint64_t ticket;
+    if (number_parse(number, "ticket", &ticket) < 0 || (!self->handle && !handle_if_open(self)))
+        return NULL;
+    struct mpq_error error;
+    /* The item is already published, so wait even if the handle has been closed. */
+    mpq_status status = flush_wait(self, ticket, &error);
+    if (status == MPQ_OK)
+        Py_RETURN_NONE;
+    if (status == MPQ_INTERRUPTED)
+        return raise_with_accepted(1);
+    error.accepted = 1;
+    return error_raise(self->state, status, &error);
+}
+
+/* ---- many items ------------------------------------------------------------------------------ */
+
+static void batch_release(struct put_batch *batch)
+{
+    if (batch->views)
+        for (uint32_t i = 0; i < batch->count; i++)
+            if (batch->views[i].obj)
+                PyBuffer_Release(&batch->views[i]);
+    PyMem_Free(batch->views);
+    PyMem_Free(batch->delays);
+    PyMem_Free(batch->in);
+    Py_XDECREF(batch->objects);
+}
+
+/* Encodes the values in the iterable `items` and returns their bodies as a tuple. An iterator or
+ * encoder may reuse one mutable object, so each body is copied before the next value is
+ * requested. */
+static PyObject *bodies_collect(PyObject *items, PyObject *encode)
+{
+    if (PyBytes_Check(items) || PyByteArray_Check(items) || PyUnicode_Check(items) ||
+        PyDict_Check(items))
+        return PyErr_Format(PyExc_TypeError,
+                            "put_many() takes an iterable of items, not one item of %R; "
+                            "use put() or pass a list",
+                            (PyObject *)Py_TYPE(items));
+    PyObject *iterator = PyObject_GetIter(items);
+    PyObject *bodies = iterator ? PyList_New(0) : NULL, *value;
+    while (bodies && (value = PyIter_Next(iterator))) {
+        PyObject *encoded =
+            encode ? PyObject_CallFunctionObjArgs(encode, value, NULL) : Py_NewRef(value);
+        PyObject *body = encoded ? module_body_of(NULL, encoded) : NULL;
+        if (!body || PyList_Append(bodies, body) < 0)
+            Py_CLEAR(bodies);
+        Py_XDECREF(body);
+        Py_XDECREF(encoded);
+        Py_DECREF(value);
+    }
+    PyObject *tuple = PyErr_Occurred() ? NULL : PyList_AsTuple(bodies);
+    Py_XDECREF(bodies);
+    Py_XDECREF(iterator);
+    return tuple;
+}
+
+PyObject *module_bodies_of(PyObject *module, PyObject *args)
+{
+    (void)module;
+    PyObject *items, *encode;
+    if (!PyArg_ParseTuple(args, "OO", &items, &encode))
+        return NULL;
+    return UNLOCKED(bodies_collect(items, encode == Py_None ? NULL : encode));
+}
+
+static int batch_init(struct queue_object *self, PyObject *items, PyObject *encode,
+                      struct put_batch *batch)
+{
+    memset(batch, 0, sizeof *batch);
+    const bool borrow = !encode && (PyList_CheckExact(items) || PyTuple_CheckExact(items));
+    batch->objects = borrow ? PySequence_Tuple(items) : UNLOCKED(bodies_collect(items, encode));
+    if (!batch->objects)
+        return -1;
+    Py_ssize_t count = PyTuple_Size(batch->objects);
+    if ((uint64_t)count > UINT32_MAX)
+        return FAIL(PyExc_OverflowError, "put_many() takes fewer than 2**32 items");
+    batch->in = PyMem_Malloc((size_t)count * sizeof *batch->in);
+    if (!batch->in)
+        return FAIL_NO_MEMORY();
+    for (Py_ssize_t i = 0; i < count; i++) {
+        PyObject *object = PyTuple_GetItem(batch->objects, i);
+        Py_buffer view;
+        if (body_borrow(self->state, object, &batch->in[i], &view) < 0)
+            return -1;
+        if (view.obj) {
+            if (!batch->views &&
+                !(batch->views = PyMem_Calloc((size_t)count, sizeof *batch->views))) {
+                PyBuffer_Release(&view);
+                return FAIL_NO_MEMORY();
+            }
+            batch->views[i] = view;
+        }
+        batch->bytes += batch->in[i].length;
+        batch->count++;
+    }
+    return 0;
+}
+
+static mpq_status batch_claim(struct queue_object *self, const struct mpq_item_in *in,
+                              uint32_t count, bool with_gil, uint64_t deadline, uint64_t *first,
+                              uint64_t *ticket, struct mpq_error *error)
+{
+    struct mpq_queue *queue = self->handle->queue;
+    if (with_gil) {
+        mpq_status status = mpq_put_batch_try(queue, in, count, first, ticket, error);
+        /* If the queue is full, make the blocking call below even with a timeout of 0, because only
+         * that call counts the rejected put in the statistics. */
+        if (status != MPQ_AGAIN && status != MPQ_FULL)
+            return status;
+    }
+    return put_wait(self, in, count, NULL, deadline, first, ticket, error);
+}
+
+static PyObject *batch_put_atomic(struct queue_object *self, struct put_batch *batch,
+                                  uint64_t timeout)
+{
+    uint64_t first, ticket;
+    struct mpq_error error;
+    bool with_gil = batch->count <= BATCH_WITH_GIL && batch->bytes <= GIL_BYTES;
+    mpq_status status = batch_claim(self, batch->in, batch->count, with_gil,
+                                    deadline_after(timeout), &first, &ticket, &error);
+    if (status == MPQ_FLUSH) {
+        status = flush_wait(self, ticket, &error);
+        if (status == MPQ_INTERRUPTED)
+            return raise_with_accepted(batch->count);
+        if (status != MPQ_OK)
+            error.accepted = batch->count;
+    }
+    if (status != MPQ_OK)
+        return error_raise(self->state, status, &error);
+    return range_new(first, batch->count);
+}
+
+/* Puts the items in as many atomic batches as needed, and returns a list with the range of sequence
+ * numbers of each batch. After an error, earlier batches stay in the queue and the exception's
+ * `accepted` attribute counts their items. */
+static PyObject *batch_put_split(struct queue_object *self, struct put_batch *batch,
+                                 uint64_t timeout)
+{
+    uint64_t deadline = deadline_after(timeout), ticket = 0;
+    uint32_t done = 0;
+    bool needs_flush = false;
+    struct mpq_error error;
+    mpq_status status = MPQ_OK;
+    PyObject *ranges = PyList_New(0);
+    while (ranges && done < batch->count) {
+        uint64_t first;
+        const struct mpq_item_in *in = batch->in + done;
+        if (!handle_if_open(self)) { /* another thread closed the queue */
+            Py_DECREF(ranges);
+            return done != 0 ? raise_with_accepted(done) : NULL;
+        }
+        uint32_t fit = mpq_batch_fit(self->handle->queue, in, batch->count - done);
+        if (fit == 0)
+            fit = 1; /* Try the put anyway, so that the core reports why the item does not fit. */
+        status = batch_claim(self, in, fit, false, deadline, &first, &ticket, &error);
+        if (status != MPQ_OK && status != MPQ_FLUSH) {
+            error_set_accepted(status, &error, done, batch->count);
+            break;
+        }
+        needs_flush |= status == MPQ_FLUSH;
+        status = MPQ_OK;
+        done += fit;
+        PyObject *range = range_new(first, fit);
+        if (!range || PyList_Append(ranges, range) < 0)
+            Py_CLEAR(ranges);
+        Py_XDECREF(range);
+    }
+    if (needs_flush && ranges && !PyErr_Occurred()) {
+        struct mpq_error failure;
+        mpq_status flushed = flush_wait(self, ticket, &failure);
+        if (flushed != MPQ_OK) {
+            status = flushed;
+            error = failure;
+        }
+    }
+    if (status == MPQ_OK)
+        return ranges;
+    Py_XDECREF(ranges);
+    if (status == MPQ_INTERRUPTED && done != 0)
+        return raise_with_accepted(done);
+    error.accepted = done;
+    return error_raise(self->state, status, &error);
+}
+
+/* Implements put_many() and _put_encoded(). If `encoded` is true, the items are already encoded,
+ * and the `delay` argument may be a tuple with one delay per item. */
+static PyObject *many_put(struct queue_object *self, PyObject *encode, bool encoded,
+                          PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
+{
+    PyObject *given[ARGUMENTS_MAX];
+    bool atomic = true, block = true;
+    uint64_t timeout, delay = 0;
+    if (arguments_parse(self->state, SIGNATURE_PUT_MANY, args, nargs, kwnames, given) < 0 ||
+        flag_parse(given[1], &atomic) < 0 || flag_parse(given[2], &block) < 0 ||
+        timeout_parse(given[3], &timeout) < 0)
+        return NULL;
+    PyObject *each = encoded && given[5] && PyTuple_Check(given[5]) ? given[5] : NULL;
+    if (!each && delay_parse(given[5], 0, &delay) < 0)
+        return NULL;
+    struct put_batch batch;
+    PyObject *result = NULL;
+    if (batch_init(self, given[0], encode, &batch) == 0 && handle_if_open(self) &&
+        (!each || batch_set_delays(&batch, each) == 0)) {
+        batch_set_delay(&batch, delay);
+        if (!block)
+            timeout = 0;
+        if (given[4] && given[4] != Py_None)
+            result = batch_put_dedup(self, &batch, given[4], atomic, timeout);
+        else if (!atomic)
+            result = batch_put_split(self, &batch, timeout);
+        else if (batch.count == 0)
+            result = range_new(0, 0);
+        else
+            result = batch_put_atomic(self, &batch, timeout);
+    }
+    batch_release(&batch);
+    return result;
+}
+
+PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                         PyObject *kwnames)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    /* Hold a reference during the put, because the encoder may reassign queue._encode. */
+    PyObject *encode = Py_XNewRef(self->encode);
+    PyObject *result = many_put(self, encode, false, args, nargs, kwnames);
+    Py_XDECREF(encode);
+    return result;
+}
+
+PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                            PyObject *kwnames)
+{
+    return many_put((struct queue_object *)object, NULL, true, args, nargs, kwnames);
+}
+
+/* Queue._put_rows(data, size, atomic, timeout, delay). Every `size` bytes become one item. */
+PyObject *queue_put_rows(PyObject *object, PyObject *args)
+{
+    struct queue_object *self = (struct queue_object *)object;
+    Py_buffer data;
+    Py_ssize_t size;
+    int atomic;
+    PyObject *seconds, *delay_arg, *result = NULL;
+    uint64_t timeout, delay;
+    if (!PyArg_ParseTuple(args, "y*npOO:_put_rows", &data, &size, &atomic, &seconds, &delay_arg))
+        return NULL;
+    const size_t count = size > 0 ? (size_t)(data.len / size) : 0;
+    struct put_batch batch = {.bytes = (uint64_t)data.len};
+    if (size <= 0 || size > UINT32_MAX || count > UINT32_MAX)
+        PyErr_Format(PyExc_ValueError,
+                     "cannot put %zu rows of %zd bytes; both numbers must be from 1 to 2**32 - 1",
+                     count, size);
+    else if (!(batch.in = PyMem_Calloc(count, sizeof *batch.in)))
+        PyErr_NoMemory();
+    else if (timeout_parse(seconds, &timeout) == 0 && delay_parse(delay_arg, 0, &delay) == 0 &&
+             handle_if_open(self)) {
+        for (; batch.count < count; batch.count++) {
+            batch.in[batch.count].body = (const uint8_t *)data.buf + batch.count * (size_t)size;
+            batch.in[batch.count].length = (uint32_t)size;
+        }
+        batch_set_delay(&batch, delay);
+        result = atomic ? batch_put_atomic(self, &batch, timeout)
+                        : batch_put_split(self, &batch, timeout);
+    }
+    PyMem_Free(batch.in);
+    PyBuffer_Release(&data);
+    return result;
+}

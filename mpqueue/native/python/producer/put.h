@@ -1,0 +1,26 @@
+/* put.h - Queue.put, put_nowait, put_many and _put_rows. */
+#ifndef MPQ_PYTHON_PRODUCER_PUT_H
+#define MPQ_PYTHON_PRODUCER_PUT_H
+
+#include "python/support/cpython.h"
+
+PyObject *queue_put(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames);
+PyObject *queue_put_nowait(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                           PyObject *kwnames);
+PyObject *queue_put_many(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                         PyObject *kwnames);
+/* Like queue_put_many, for bodies that are already encoded. */
+PyObject *queue_put_encoded(PyObject *object, PyObject *const *args, Py_ssize_t nargs,
+                            PyObject *kwnames);
+/* The two phases of a put, for callers such as event loops: publish an encoded body, then wait for
+ * its flush. */
+PyObject *queue_claim(PyObject *object, PyObject *args);
+
+PyObject *queue_await_flush(PyObject *object, PyObject *number);
+PyObject *module_body_of(PyObject *module, PyObject *object);
+/* Returns a tuple with an encoded snapshot of each item of a put_many. */
+PyObject *module_bodies_of(PyObject *module, PyObject *args);
+
+PyObject *queue_put_rows(PyObject *object, PyObject *args);
+
+#endif

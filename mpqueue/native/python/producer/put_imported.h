@@ -1,0 +1,12 @@
+/* put_imported.h - Preserve the metadata of an item that is imported from another queue. */
+#ifndef MPQ_PYTHON_PRODUCER_PUT_IMPORTED_H
+#define MPQ_PYTHON_PRODUCER_PUT_IMPORTED_H
+
+#include "python/support/cpython.h"
+
+/* Appends an imported item's (origin, enqueued_at, not_before, attempts, history) to *ext. The
+ * values are in their stored form, with b"" or 0 if unknown. Call this after all other appends. */
+int imported_metadata_append(PyObject *metadata, bool import_key, uint8_t **ext,
+                             struct mpq_item_in *in);
+
+#endif

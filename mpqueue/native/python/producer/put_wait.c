@@ -1,0 +1,55 @@
+/* put_wait.c - The blocking steps of a put: waiting for space and waiting for a flush.
+ *
+ * A ticket identifies the flush that a published item needs.
+ *
+ * I1. A put switches greenlets only between core calls. See I3 in python/handle/waiter.c. */
+#include "python/producer/put_wait.h"
+
+#include "python/support/arguments.h"
+#include "python/handle/handle.h"
+#include "python/handle/waiter.h"
+
+mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
+                    struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
+                    uint64_t *ticket, struct mpq_error *error)
+{
+    struct handle *handle = self->handle;
+    PyObject *sleep, *producer = deadline_ns == FOREVER ? (PyObject *)self : NULL;
+    if (greenlet_sleeper(self->state, deadline_ns, &sleep) < 0)
+        return MPQ_INTERRUPTED;
+    mpq_status status;
+    for (unsigned round = 0;; round++) {
+        struct waiter waiter;
+        waiter_begin(&waiter, handle, NULL, !sleep ? deadline_ns : round ? MPQ_DEADLINE_REPEAT : 0);
+        waiter.producer = producer;
+        status = keyed
+                     ? mpq_put_dedup(handle->queue, keyed, &waiter.call, ticket, error)
+                     : mpq_put_batch(handle->queue, in, count, &waiter.call, first, ticket, error);
+        status = waiter_end(&waiter, status);
+        if (!sleep || (status != MPQ_FULL && status != MPQ_LOCK_TIMEOUT))
+            break;
+        const int more = round && waiter_report_blocked(producer, handle) < 0
+                             ? -1
+                             : greenlet_sleep(sleep, round, deadline_ns);
+        if (more < 0)
+            status = MPQ_INTERRUPTED;
+        if (more <= 0 ||
+            (!handle->closing && (status = mpq_check_files_exist(handle->queue, error)) != MPQ_OK))
+            break;
+    }
+    Py_XDECREF(sleep);
+    events_report(self);
+    return status;
+}
+
+mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error)
+{
+    struct waiter waiter;
+    /* If a signal handler made this put while another call on the handle was in progress, use a
+     * deadline of 0. Otherwise the flush could wait for another thread's close(), which itself
+     * waits for the interrupted call, and the two threads would deadlock. */
+    const bool nested = waiter_is_active(self->handle, NULL);
+    waiter_begin(&waiter, self->handle, NULL, nested ? 0 : FOREVER);
+    const mpq_status status = mpq_put_flush(self->handle->queue, ticket, &waiter.call, error);
+    return waiter_end(&waiter, status);
+}

@@ -1,0 +1,15 @@
+/* put_wait.h - The blocking steps of a put: waiting for space and waiting for a flush. */
+#ifndef MPQ_PYTHON_PRODUCER_PUT_WAIT_H
+#define MPQ_PYTHON_PRODUCER_PUT_WAIT_H
+
+#include "python/handle/objects.h"
+
+/* Makes a blocking put of `keyed`, or of `in` if `keyed` is NULL. While a put without a deadline
+ * waits for space, it periodically calls Queue._put_blocked(), which can raise to end the wait. */
+mpq_status put_wait(struct queue_object *self, const struct mpq_item_in *in, uint32_t count,
+                    struct mpq_dedup_batch *keyed, uint64_t deadline_ns, uint64_t *first,
+                    uint64_t *ticket, struct mpq_error *error);
+/* Waits for the flush identified by `ticket`, with the GIL released. */
+mpq_status flush_wait(struct queue_object *self, uint64_t ticket, struct mpq_error *error);
+
+#endif

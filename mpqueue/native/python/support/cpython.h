@@ -1,0 +1,69 @@
+/* cpython.h - Python.h, the API of the core, and small helpers for every file of the extension.
+ *
+ * Only the extension includes Python.h. It leaves all changes to shared memory to the core.
+ * Unless noted otherwise, a function fails by returning -1 or NULL with a Python exception set.
+ *
+ * On free-threaded Python, "the GIL" means the module lock, which free_threading.c adds to every
+ * entry of a PyMethodDef, PyGetSetDef or PyType_Slot table. It protects the extension's own fields.
+ * It does not protect a list, dict or bytearray that Python code can reach, so do not borrow a
+ * reference or a pointer from one. Python reads and writes a PyMemberDef field without the lock, so
+ * use a PyGetSetDef for a field that changes while the extension can use it.
+ *
+ * I1. Every file includes this header, directly or indirectly, before any system header. */
+#ifndef MPQ_PYTHON_SUPPORT_CPYTHON_H
+#define MPQ_PYTHON_SUPPORT_CPYTHON_H
+
+#include <pyconfig.h>
+#ifdef Py_GIL_DISABLED /* Free-threaded Python has no stable ABI. */
+#define FREE_THREADED 1
+#else
+#define FREE_THREADED 0
+#ifndef Py_LIMITED_API
+#define Py_LIMITED_API 0x030B0000
+#endif
+#endif
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <structmember.h>
+
+#include <stdio.h>
+#include <string.h>
+
+#include "include/mpq.h"
+
+#define LIKELY(x) __builtin_expect(!!(x), 1)
+#define UNLIKELY(x) __builtin_expect(!!(x), 0)
+#define GIL_BYTES 65536u /* larger copies release the GIL */
+
+static inline PyObject *range_new(uint64_t first, uint64_t count)
+{
+    return PyObject_CallFunction((PyObject *)&PyRange_Type, "KK", (unsigned long long)first,
+                                 (unsigned long long)(first + count));
+}
+
+/* Stores `value`, which may be NULL, and steals the reference. Then releases the old value. */
+static inline void field_replace(PyObject **field, PyObject *value)
+{
+    PyObject *old = *field;
+    *field = value;
+    Py_XDECREF(old);
+}
+
+/* Frees an instance of a heap type and releases its reference to the type. */
+static inline void object_free(PyObject *object)
+{
+    PyTypeObject *type = Py_TYPE(object);
+    freefunc release = (freefunc)PyType_GetSlot(type, Py_tp_free);
+    release(object);
+    Py_DECREF(type);
+}
+
+/* Formats a UUID as 32 hex digits and returns `text`. */
+static inline const char *uuid_text(const uint8_t *uuid, char text[33])
+{
+    for (int i = 0; i < 16; i++)
+        (void)snprintf(text + 2 * i, 3, "%02x", uuid[i]);
+    return text;
+}
+
+#endif

@@ -1,0 +1,159 @@
+/* error.c - Convert core statuses to Python exceptions.
+ *
+ * I1. MPQ_INTERRUPTED never replaces the exception that a signal handler raised.
+ * I2. Any Python code can run a signal handler. A caller that ignores the errors of such code must
+ *     use error_ignore() instead of PyErr_Clear(), or it could discard Ctrl-C. */
+#include "python/support/error.h"
+
+#include "python/support/process.h"
+
+#include <stdarg.h>
+
+static const char *const exception_names[] = {
+    [MPQ_TIMEOUT] = "LockTimeout",
+    [MPQ_FULL] = "Full",
+    [MPQ_CLOSED] = "Closed",
+    [MPQ_SEALED] = "Sealed",
+    [MPQ_TOO_LARGE] = "TooLarge",
+    [MPQ_CONSUMER_BUSY] = "ConsumerBusy",
+    [MPQ_STALE] = "StaleItem",
+    [MPQ_OUT_OF_RANGE] = "OutOfRange",
+    [MPQ_CORRUPT] = "Corrupt",
+    [MPQ_POISONED] = "Poisoned",
+    [MPQ_FLUSH_FAILED] = "FlushFailed",
+    [MPQ_NO_SPACE] = "NoSpace",
+    [MPQ_NOT_A_QUEUE] = "NotAQueue",
+    [MPQ_REMOVED] = "QueueRemoved",
+    [MPQ_FORMAT] = "FormatError",
+    [MPQ_MISMATCH] = "OptionsMismatch",
+    [MPQ_FILESYSTEM] = "UnsupportedFilesystem",
+    [MPQ_LOCK_TIMEOUT] = "LockTimeout",
+    [MPQ_ATTACHED] = "QueueInUse",
+    [MPQ_FORKED] = "Closed",
+    [MPQ_INVALID] = "ValueError",
+    [MPQ_SYSTEM] = "OSError",
+    [MPQ_MEMORY] = "MemoryError",
+    [MPQ_INTERNAL] = "InternalError",
+};
+
+static PyObject *error_named(struct state *state, const char *name, mpq_status status,
+                             const struct mpq_error *error)
+{
+    const char *reason = "";
+    if (status == MPQ_FULL)
+        reason = mpq_full_reason_name(error->reason);
+    else if (status == MPQ_FILESYSTEM && error->fstype)
+        reason = error->fstype;
+    PyObject *message = PyUnicode_DecodeFSDefault(error->message);
+    if (!message)
+        return NULL;
+    return PyObject_CallFunction(state->make_error, "sNisLKKKKK", name, message, error->os_errno,
+                                 reason, (long long)error->pid,
+                                 (unsigned long long)error->generation,
+                                 (unsigned long long)error->offset,
+                                 (unsigned long long)error->lost_items,
+                                 (unsigned long long)error->lost_bytes,
+                                 (unsigned long long)error->accepted);
+}
+
+PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error)
+{
+    const char *name = NULL;
+    if ((size_t)status < sizeof exception_names / sizeof exception_names[0])
+        name = exception_names[status];
+    return error_named(state, name ? name : "InternalError", status, error);
+}
+
+static PyObject *raise(PyObject *exception)
+{
+    if (exception) {
+        PyErr_SetObject((PyObject *)Py_TYPE(exception), exception);
+        Py_DECREF(exception);
+    }
+    return NULL;
+}
+
+PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error)
+{
+    if (status == MPQ_INTERRUPTED && PyErr_Occurred())
+        return NULL;
+    return raise(error_create(state, status, error));
+}
+
+PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error)
+{
+    if (status == MPQ_CLOSED || status == MPQ_FORKED)
+        return raise(error_named(state, "ConsumerGone", status, error));
+    return error_raise(state, status, error);
+}
+
+static int raise_deferred(void *error)
+{
+    PyErr_SetObject((PyObject *)Py_TYPE((PyObject *)error), error);
+    Py_DECREF((PyObject *)error);
+    return -1;
+}
+
+void error_ignore(void)
+{
+    if (LIKELY(!PyErr_Occurred()))
+        return;
+    const bool stops = !PyErr_ExceptionMatches(PyExc_Exception) && is_main_thread();
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    if (!stops || Py_AddPendingCall(raise_deferred, value) < 0)
+        Py_XDECREF(value);
+    Py_XDECREF(type);
+    Py_XDECREF(traceback);
+}
+
+PyObject *raise_with_accepted(uint64_t accepted)
+{
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    PyObject *count = PyLong_FromUnsignedLongLong(accepted);
+    if (!count || PyObject_SetAttrString(value, "accepted", count) < 0)
+        PyErr_Clear();
+    Py_XDECREF(count);
+    PyErr_Restore(type, value, traceback);
+    return NULL;
+}
+
+void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count)
+{
+    if (status == MPQ_INTERRUPTED) /* a Python exception is set and *error is unused */
+        return;
+    const size_t used = strlen(error->message);
+    snprintf(error->message + used, sizeof error->message - used,
+             "; %u of %u items were already put", done, count);
+}
+
+PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
+{
+    struct mpq_error error = {.pid = -1};
+    va_list arguments;
+    va_start(arguments, format);
+    (void)vsnprintf(error.message, sizeof error.message, format, arguments);
+    va_end(arguments);
+    return error_raise(state, status, &error);
+}
+
+PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq_error *error)
+{
+    return status == MPQ_OK ? Py_NewRef(Py_None) : error_raise(state, status, error);
+}
+
+void error_raise_decode(PyObject *decoder, PyObject *item)
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    PyErr_NormalizeException(&kind, &error, &traceback);
+    if (traceback)
+        (void)PyException_SetTraceback(error, traceback);
+    Py_XDECREF(PyObject_CallMethod(decoder, "fail", "OO", item, error));
+    Py_XDECREF(kind);
+    Py_XDECREF(error);
+    Py_XDECREF(traceback);
+}

@@ -1,0 +1,35 @@
+/* error.h - Convert core statuses to Python exceptions. */
+#ifndef MPQ_PYTHON_SUPPORT_ERROR_H
+#define MPQ_PYTHON_SUPPORT_ERROR_H
+
+#include "python/support/state.h"
+
+/* These raise an exception and evaluate to -1, for use in functions that return an int. */
+#define FAIL(type, ...) (PyErr_Format(type, __VA_ARGS__), -1)
+#define FAIL_STATUS(state, status, error) (error_raise(state, status, error), -1)
+#define FAIL_NO_MEMORY() (PyErr_NoMemory(), -1)
+
+/* Returns a new exception object for a status without raising it. */
+PyObject *error_create(struct state *state, mpq_status status, const struct mpq_error *error);
+/* Raises the exception for a status and returns NULL. For MPQ_INTERRUPTED, the exception that
+ * the signal handler raised is kept. */
+PyObject *error_raise(struct state *state, mpq_status status, const struct mpq_error *error);
+/* Like error_raise, but raises ConsumerGone if the item's consumer is closed or was inherited
+ * through fork(). */
+PyObject *error_raise_item(struct state *state, mpq_status status, const struct mpq_error *error);
+/* Replaces the exception that a codec has raised with the one that `decoder` raises for it. */
+void error_raise_decode(PyObject *decoder, PyObject *item);
+/* Clears the current exception, if any. In the main thread, an exception that stops the program,
+ * such as KeyboardInterrupt, is raised again as soon as the interpreter runs Python code. */
+void error_ignore(void);
+/* Sets the `accepted` attribute of the current exception and returns NULL. */
+PyObject *raise_with_accepted(uint64_t accepted);
+/* Appends the number of accepted items to the error message of a non-atomic put_many. */
+void error_set_accepted(mpq_status status, struct mpq_error *error, uint32_t done, uint32_t count);
+/* Raises the exception for a status with a printf-style message, and returns NULL. */
+PyObject *error_format(struct state *state, mpq_status status, const char *format, ...)
+    __attribute__((format(printf, 3, 4)));
+/* Returns None for MPQ_OK. Otherwise behaves like error_raise. */
+PyObject *none_or_raise(struct state *state, mpq_status status, const struct mpq_error *error);
+
+#endif

@@ -1,0 +1,37 @@
+/* free_threading.h - The module lock, which replaces the GIL on free-threaded Python. */
+#ifndef MPQ_PYTHON_SUPPORT_FREE_THREADING_H
+#define MPQ_PYTHON_SUPPORT_FREE_THREADING_H
+
+#include "python/support/cpython.h"
+
+#if FREE_THREADED
+struct section {
+    PyCriticalSection python;
+    PyMutex unshared;
+    bool was_held;
+};
+void section_begin_unlocked(struct section *section);
+void section_end(struct section *section);
+/* These functions wrap every function in a table so that it holds the module lock. They are
+ * idempotent. */
+int methods_add_lock(PyMethodDef *methods);
+int spec_add_lock(PyType_Spec *spec);
+#endif
+
+/* Evaluates `call`, which returns an object, without the module lock. Use it to run application
+ * code such as a codec in parallel with other threads. The call must not access the extension's
+ * fields, and the caller must own references to its arguments. */
+#if FREE_THREADED
+#define UNLOCKED(call)                                                                             \
+    __extension__({                                                                                \
+        struct section unlocked;                                                                   \
+        section_begin_unlocked(&unlocked);                                                         \
+        PyObject *returned = (call);                                                               \
+        section_end(&unlocked);                                                                    \
+        returned;                                                                                  \
+    })
+#else
+#define UNLOCKED(call) (call)
+#endif
+
+#endif

@@ -1,0 +1,62 @@
+/* state.h - The module state: the types and cached objects of one imported copy of the extension. */
+#ifndef MPQ_PYTHON_SUPPORT_STATE_H
+#define MPQ_PYTHON_SUPPORT_STATE_H
+
+#include "python/support/cpython.h"
+
+#define ARGUMENTS_MAX 7
+
+enum signature_index {
+    SIGNATURE_PUT,
+    SIGNATURE_PUT_NOWAIT,
+    SIGNATURE_PUT_MANY,
+    SIGNATURE_RESERVE,
+    SIGNATURE_RESERVE_MANY,
+    SIGNATURE_ACK,
+    SIGNATURE_ACK_MANY,
+    SIGNATURE_TAKE,
+    SIGNATURE_WAIT,
+    SIGNATURE_NACK,
+    SIGNATURE_ITEM_ACK,
+    SIGNATURE_ITEM_NACK,
+    SIGNATURE_ITEM_DEAD_LETTER,
+    SIGNATURE_GET,
+    SIGNATURES
+};
+
+#define FREE_LIST_MAX 256
+
+enum fast_method { FAST_GET, FAST_TASK_DONE, FAST_METHODS };
+
+/* A method that has a fast path. See python/consumer/fast_tasks.c. */
+struct fast_state {
+    PyMethodDef definition;
+    PyObject *doc; /* owns definition.ml_doc */
+    PyObject *descriptor, *general; /* the Python method as stored in its class, and its function */
+};
+
+struct state {
+    PyObject *make_error; /* mpqueue.exceptions._from_native */
+    PyTypeObject *queue_type, *consumer_type, *item_type, *typed_item_type, *view_type;
+    PyTypeObject *reserved_type, *tasks_type, *fast_method_type;
+    PyObject *names[SIGNATURES][ARGUMENTS_MAX]; /* interned argument names */
+    PyObject *raise, *drop; /* interned values of on_full */
+    PyObject *free_list[FREE_LIST_MAX]; /* deallocated Items, kept for reuse */
+    unsigned free_count;
+    /* Caches the code object of the last function that entered a `with` block and needed no check
+     * for a yield. See python/checks/yield_check.c. */
+    PyObject *plain_code;
+    struct fast_state fast[FAST_METHODS];
+    PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
+    PyObject *gevent_name; /* the interned string "gevent.monkey" */
+    PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
+    PyObject *record_read, *begin_block; /* caches for function_import() */
+};
+
+struct state *state_of(PyTypeObject *type);
+/* Returns a borrowed reference to a Python function, which is kept in *cache, or NULL on error. */
+PyObject *function_import(PyObject **cache, const char *module_name, const char *name);
+/* The definition by which state_of() recognizes this module. PyInit__native() sets it. */
+extern const PyModuleDef *state_definition;
+
+#endif
