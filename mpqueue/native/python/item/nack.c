@@ -83,7 +83,7 @@ void item_release_key(struct item_object *item)
         !mpq_records_failures(item->role->consumer))
         return;
     const struct mpq_item_in in = {.ext = (const uint8_t *)PyBytes_AsString(item->ext),
-                                   .ext_length = (uint32_t)PyBytes_Size(item->ext)};
+                                   .ext_length = (uint16_t)PyBytes_Size(item->ext)};
     PyThreadState *thread = PyEval_SaveThread();
     mpq_release_exhausted_key(item->role->consumer, item->seq, &in);
     PyEval_RestoreThread(thread);
