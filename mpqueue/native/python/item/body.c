@@ -32,7 +32,8 @@ int body_copy_out(void *to, const uint8_t *from, size_t length)
     return -1;
 }
 
-PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
+/* `inline` makes link-time optimization inline this function into item_wrap(). */
+inline PyObject *bytes_copy(const struct mpq_item *item, const uint8_t *from, size_t length)
 {
     if (LIKELY(item->segment == NULL))
         return PyBytes_FromStringAndSize((const char *)from, (Py_ssize_t)length);

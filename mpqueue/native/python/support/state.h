@@ -1,4 +1,4 @@
-/* state.h - The module state: the types and cached objects of one imported copy of the extension. */
+/* state.h - The module state: the types and cached objects of the extension. */
 #ifndef MPQ_PYTHON_SUPPORT_STATE_H
 #define MPQ_PYTHON_SUPPORT_STATE_H
 
