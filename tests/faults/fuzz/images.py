@@ -14,7 +14,7 @@ from pathlib import Path
 
 GOLDEN = Path(__file__).resolve().parents[2] / "project/format"
 # An input selects one of at most 16 images. Those of format 1 exercise the upgrade.
-PACKED = [*GOLDEN.glob("v2/*.tar.xz"), GOLDEN / "v1/later.tar.xz", GOLDEN / "v1/rolled.tar.xz"]
+PACKED = [*GOLDEN.glob("v2/*.tar.xz"), GOLDEN / "v1/delayed.tar.xz", GOLDEN / "v1/rolled.tar.xz"]
 # 0x20 repair, 0x40 reboot, 0x80 open before editing, 0x10 leave held items in that open
 FLAGS = (0x00, 0x20, 0x40, 0x60, 0x80, 0xC0, 0x90, 0xB0, 0xD0)
 EDIT = 12

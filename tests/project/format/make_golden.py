@@ -98,7 +98,7 @@ def sealed(path: Path) -> None:
         queue.seal()
 
 
-def damaged(path: Path) -> None:
+def corrupt(path: Path) -> None:
     """Create a queue in which one body has a flipped bit."""
     plain(path)
     with inspect(path) as view:
@@ -210,11 +210,11 @@ CASES: dict[str, Callable[[Path], None]] = {
     "rolled": rolled,
     "gaps": gaps,
     "sealed": sealed,
-    "damaged": damaged,
+    "corrupt": corrupt,
     "encrypted": encrypted,
     "keyed": keyed,
-    "letters": dead_letters,
-    "later": delayed,
+    "dead_letters": dead_letters,
+    "delayed": delayed,
     "restored": restored,
     "retried": retried,
     "held": held,
@@ -238,7 +238,7 @@ def describe(path: Path) -> dict[str, Any]:
                 }
                 for record in view.items()
             ],
-            "damaged": report.counts.corrupt,
+            "corrupt": report.counts.corrupt,
             "gaps": report.counts.gaps,
             "sealed": view.meta.sealed,
             "window_items": view.meta.window_items,

@@ -41,7 +41,7 @@ def unpacked(case: str, tmp_path: Path) -> tuple[Path, dict[str, Any]]:
             target.write_bytes(source.read())
             target.chmod(0o600)
     expected = json.loads((FOLDER / f"{case}.json").read_text())
-    if case in ("v1/plain", "v1/damaged", "v1/letters"):
+    if case in ("v1/plain", "v1/corrupt", "v1/dead_letters"):
         # These descriptions include first attempts, which only the live control file recorded.
         for item in expected["items"]:
             item["attempts"] *= item["attempts"] > 1
@@ -81,8 +81,8 @@ def test_the_reader_finds_what_was_stored(unpacked: tuple[Path, dict[str, Any]],
     ]
     report = verify(path)
     assert report.counts.ready == len(records)
-    assert report.counts.corrupt == expected["damaged"]
-    assert report.corrupt == bool(expected["damaged"])
+    assert report.counts.corrupt == expected["corrupt"]
+    assert report.corrupt == bool(expected["corrupt"])
     assert contents(path) == before
 
 
@@ -95,7 +95,7 @@ def test_the_core_drains_what_the_reader_found(
     found, names = [], []
     due = [item for item in expected["items"] if (item.get("due_at") or 0) < time.time()]
     delayed = len(expected["items"]) - len(due)
-    if case in ("v2/plain", "v2/damaged"):  # Item 4 has failed twice, so its retry goes last.
+    if case in ("v2/plain", "v2/corrupt"):  # Item 4 has failed twice, so its retry goes last.
         due.sort(key=lambda item: item["seq"] == 4)
     with (
         mpqueue.Queue(path, create=False, raw=True) as queue,
@@ -112,7 +112,7 @@ def test_the_core_drains_what_the_reader_found(
     assert found == wanted({"items": due})
     assert names == [(item["id"], item["attempts"]) for item in due]
     assert stats.depth == stats.delayed_items == delayed
-    assert sum(loss.lost_items for loss in losses) == expected["damaged"]
+    assert sum(loss.lost_items for loss in losses) == expected["corrupt"]
     report = verify(path)
     assert not report.corrupt
     assert report.counts.depth == delayed
@@ -238,11 +238,11 @@ def test_golden_images_exist() -> None:
         "rolled",
         "gaps",
         "sealed",
-        "damaged",
+        "corrupt",
         "encrypted",
         "keyed",
-        "later",
-        "letters",
+        "delayed",
+        "dead_letters",
         "restored",
         "retried",
     )
@@ -262,7 +262,7 @@ def test_deduplication_keys_are_preserved(unpacked: tuple[Path, dict[str, Any]])
     mpqueue.destroy(path)
 
 
-@pytest.mark.parametrize("case", ["v1/letters", "v2/letters"])
+@pytest.mark.parametrize("case", ["v1/dead_letters", "v2/dead_letters"])
 def test_dead_letters_are_preserved(unpacked: tuple[Path, dict[str, Any]]) -> None:
     path, expected = unpacked
     with mpqueue.Queue(path) as queue:
