@@ -35,7 +35,7 @@ bool mpq_consumer_is_closed(const struct mpq_consumer *consumer)
 
 mpq_status mpq_fail_memory(const struct mpq_consumer *consumer, struct mpq_error *error)
 {
-    return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
+    return mpq_fail_alloc(error, consumer->queue->path);
 }
 
 bool mpq_consumer_is_local(const struct mpq_consumer *consumer)

@@ -115,6 +115,7 @@ static const char *remedy_for(int os_errno)
     case EROFS: return "; only inspect(), peek and export work on a read-only filesystem";
     case EMFILE: return "; raise the open file limit (ulimit -n) or close other files";
     case ENFILE: return "; close other files or raise the system-wide limit (fs.file-max)";
+    case ENOMEM: return "; free memory, or raise the limits (ulimit -v, vm.max_map_count)";
     case EFBIG: return "; raise the file size limit (ulimit -f)";
     case EBADF:
         return "; other code in this process closed a descriptor of the queue, and the file is no "
@@ -141,4 +142,9 @@ mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     }
     errno = saved;
     return status;
+}
+
+mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path)
+{
+    return mpq_fail(error, MPQ_MEMORY, "%s: out of memory%s", path, remedy_for(ENOMEM));
 }

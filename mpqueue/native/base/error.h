@@ -9,8 +9,12 @@ mpq_status mpq_fail(struct mpq_error *error, mpq_status status, const char *form
     __attribute__((format(printf, 3, 4)));
 
 /* Like mpq_fail, but derives the status from errno: MPQ_NO_SPACE for ENOSPC and EDQUOT,
- * MPQ_MEMORY for ENOMEM, and otherwise MPQ_SYSTEM. Preserves errno. */
+ * MPQ_MEMORY for ENOMEM, and otherwise MPQ_SYSTEM. Appends a remedy for common errors. Preserves
+ * errno. */
 mpq_status mpq_fail_errno(struct mpq_error *error, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
+
+/* Reports a failed memory allocation for the queue at `path`, and returns MPQ_MEMORY. */
+mpq_status mpq_fail_alloc(struct mpq_error *error, const char *path);
 
 #endif

@@ -176,7 +176,7 @@ static mpq_status acquire_role(struct mpq_queue *queue, const struct mpq_call *c
             io->alloc(io, MPQ_CURSOR_SLOT_BYTES(queue->initial_options.window_items));
     }
     if (consumer == NULL || consumer->entries == NULL || consumer->cursor_buffer == NULL) {
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        status = mpq_fail_alloc(error, queue->path);
     } else {
         mpq_mutex_init(&consumer->mutex);
         pthread_mutex_init(&consumer->cursor_mutex, NULL);

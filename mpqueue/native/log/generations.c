@@ -43,7 +43,7 @@ mpq_status mpq_generations_list(struct mpq_queue *queue, struct mpq_generations 
     found->io = queue->io;
     int rc = queue->io->list(queue->io, mpq_dir_fd(queue), collect, found);
     if (found->failed)
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        return mpq_fail_alloc(error, queue->path);
     if (rc != 0)
         return mpq_fail_errno(error, "%s: cannot list the directory", queue->path);
     if (found->count > 1)

@@ -294,7 +294,7 @@ static mpq_status create_mapping(struct mpq_queue *queue, uint64_t generation, i
     mpq_io *io = queue->io;
     struct mpq_segment *segment = io->alloc(io, sizeof *segment);
     if (segment == NULL)
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        return mpq_fail_alloc(error, queue->path);
     mpq_guard_install();
     segment->io = io;
     segment->bytes = (uint64_t)now->st_size & ~(uint64_t)(MPQ_FRAME_ALIGN - 1);

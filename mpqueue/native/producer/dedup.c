@@ -171,7 +171,7 @@ mpq_status mpq_dedup_batch_init(struct mpq_queue *queue, struct mpq_dedup_batch 
         return MPQ_OK;
     }
     mpq_dedup_batch_free(queue, keyed);
-    return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+    return mpq_fail_alloc(error, queue->path);
 }
 
 void mpq_dedup_batch_free(struct mpq_queue *queue, struct mpq_dedup_batch *keyed)

@@ -390,7 +390,7 @@ mpq_status mpq_handle_open(const struct mpq_open_args *args, bool directory_only
     struct mpq_queue *queue = handle_new(args);
     bool created;
     if (queue == NULL)
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", args->path);
+        return mpq_fail_alloc(error, args->path);
     mpq_status status = open_directory(queue, args, &created, error);
     if (status == MPQ_OK && !directory_only)
         status = open_meta(queue, error);
@@ -453,7 +453,7 @@ static mpq_status open_new(const struct mpq_open_args *args, const struct mpq_ca
 {
     struct mpq_queue *queue = handle_new(args);
     if (queue == NULL)
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", args->path);
+        return mpq_fail_alloc(error, args->path);
     mpq_status status = open_and_attach(queue, args, call, error);
     if (status != MPQ_OK) {
         mpq_free(queue);

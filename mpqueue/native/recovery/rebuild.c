@@ -57,7 +57,7 @@ static mpq_status load_cursor(struct mpq_rebuild_state *r, struct mpq_error *err
     for (int i = 0; i < 2; i++) {
         r->slots[i] = queue->io->alloc(queue->io, bytes);
         if (r->slots[i] == NULL)
-            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+            return mpq_fail_alloc(error, queue->path);
         int rc = r->cursor_fd < 0 ? 1 : mpq_cursor_read(queue, r->cursor_fd, i, r->slots[i]);
         if (rc < 0)
             return mpq_fail_errno(error, "%s: cannot read the cursor file", queue->path);
@@ -180,7 +180,7 @@ static mpq_status attempt_rebuild(struct mpq_queue *queue, struct mpq_meta_slot 
     struct mpq_generations found;
     mpq_status status = mpq_generations_list(queue, &found, error);
     if (r == NULL)
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        status = mpq_fail_alloc(error, queue->path);
     else
         r->cursor_fd = -1;
     /* Only a repair needs to check the format versions here. When a queue is opened, mpq_recover()

@@ -50,8 +50,10 @@ static mpq_status sync_segments(struct mpq_rebuild_state *r, const struct mpq_ge
             /* After a failed msync, the kernel may treat unwritten pages as clean. Poison the queue
              * so that the next open writes them again. */
             mpq_poison(queue, failed, MPQ_STAGE_SEGMENT);
-            mpq_fail(error, MPQ_FLUSH_FAILED, "%s: flushing segment %llu failed: %s", queue->path,
-                     (unsigned long long)generation, strerror(failed));
+            mpq_fail(
+                error, MPQ_FLUSH_FAILED,
+                "%s: flushing segment %llu failed: %s. Check the disk and open the queue again",
+                queue->path, (unsigned long long)generation, strerror(failed));
             if (error != NULL)
                 error->os_errno = failed;
             return MPQ_FLUSH_FAILED;
@@ -241,7 +243,7 @@ static mpq_status retain_resolved(struct mpq_rebuild_state *r, const struct mpq_
         }
         if (keep && !mpq_generations_add(&kept, generation)) {
             kept.io->free(kept.io, kept.list);
-            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
+            return mpq_fail_alloc(error, r->queue->path);
         }
     }
     kept.io->free(kept.io, r->held.list);

@@ -241,7 +241,7 @@ mpq_status mpq_rebuild_dedup(struct mpq_rebuild_state *r, const struct mpq_gener
                                 .capacity = 2 * MPQ_DEDUP_SLOTS(queue->initial_options.key_window)};
     key_list.list = queue->io->alloc(queue->io, key_list.capacity * sizeof *key_list.list);
     if (key_list.list == NULL)
-        return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        return mpq_fail_alloc(error, queue->path);
     mpq_status status = gather(r, &key_list, found, error);
     for (uint64_t i = 0; i < key_list.count && status == MPQ_OK; i++)
         restore_key(queue, &key_list.list[i]);

@@ -76,7 +76,7 @@ static mpq_status scan_segment(struct mpq_rebuild_state *r, struct mpq_segment *
         mpq_redirty(segment, 0, MPQ_SEGMENT_FIRST);
     if (status == MPQ_OK && (needed || iter.corrupt_to != 0) &&
         !mpq_generations_add(&r->held, segment->generation))
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", r->queue->path);
+        status = mpq_fail_alloc(error, r->queue->path);
     return status;
 }
 

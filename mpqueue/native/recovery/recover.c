@@ -324,7 +324,7 @@ static mpq_status reuse_control(struct mpq_queue *queue, const struct mpq_meta_s
     struct mpq_generations held = {.io = queue->io};
     for (uint32_t i = 0; any_held && i < found->count && found->list[i] < oldest; i++)
         if (!mpq_ring_is_kept(queue, found->list[i]) && !mpq_generations_add(&held, found->list[i]))
-            status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+            status = mpq_fail_alloc(error, queue->path);
     if (status != MPQ_OK) {
         queue->io->free(queue->io, held.list);
         return status;

@@ -84,7 +84,7 @@ static mpq_status check_file(struct mpq_queue *queue, const char *name,
     struct stat file;
     uint32_t version;
     if (data == NULL)
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+        status = mpq_fail_alloc(error, queue->path);
     else if (io->fstat(io, fd, &file) != 0 ||
              mpq_io_read(io, fd, data, mpq_min64(bytes, (uint64_t)file.st_size), 0) != 0)
         status = mpq_fail_errno(error, "%s: cannot read %s", queue->path, name);

@@ -400,7 +400,7 @@ static mpq_status ensure_state_or_fail(struct mpq_consumer *consumer, struct mpq
     mpq_mutex_lock(&consumer->mutex);
     const bool ready = ensure_state(consumer) != NULL;
     mpq_mutex_unlock(&consumer->mutex);
-    return ready ? MPQ_OK : mpq_fail(error, MPQ_MEMORY, "%s: out of memory", consumer->queue->path);
+    return ready ? MPQ_OK : mpq_fail_alloc(error, consumer->queue->path);
 }
 
 mpq_status mpq_dead_letter(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

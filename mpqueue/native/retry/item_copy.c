@@ -178,7 +178,7 @@ mpq_status mpq_item_copy_create(struct mpq_queue *from, const struct mpq_item *i
     mpq_status status = MPQ_OK;
     *out = NULL;
     if (ext == NULL) {
-        status = mpq_fail(error, MPQ_MEMORY, "%s: out of memory", from->path);
+        status = mpq_fail_alloc(error, from->path);
     } else if (!mpq_copy_out(ext, item->ext, item->ext_length) ||
                !mpq_copy_out(copy->bytes + capacity, item->body, item->length)) {
         status = mpq_fail(error, MPQ_REMOVED,

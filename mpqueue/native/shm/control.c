@@ -154,7 +154,7 @@ mpq_status mpq_control_create(struct mpq_queue *queue, const struct mpq_meta_slo
     if (in_memory) {
         uint8_t *buffer = queue->control_buffer = io->alloc(io, bytes + MPQ_LINE);
         if (buffer == NULL)
-            return mpq_fail(error, MPQ_MEMORY, "%s: out of memory", queue->path);
+            return mpq_fail_alloc(error, queue->path);
         void *aligned = buffer + MPQ_LINE - (uintptr_t)buffer % MPQ_LINE;
         attach(queue, memcpy(aligned, &head, sizeof head), bytes);
         return MPQ_OK;
