@@ -298,9 +298,9 @@ class Inbox:
         # Replace it.
         enqueued_at = item.enqueued_at if identity(item) == item.id else 0.0
         sql = (
-            f"INSERT INTO {self._table} AS mark (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
+            f"INSERT INTO {self._table} AS marker (queue, id, seq, marked_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (queue, id) DO UPDATE SET seq = excluded.seq, "
-            "marked_at = excluded.marked_at, settled_below = NULL WHERE mark.marked_at < ?"
+            "marked_at = excluded.marked_at, settled_below = NULL WHERE marker.marked_at < ?"
         )
         marked_at = max(time.time(), enqueued_at)
         return self._database.run(sql, [*self._key(item), _INCOMPLETE, marked_at, enqueued_at]) == 1

@@ -36,7 +36,7 @@ from mpqueue.pipeline import _with_identity
 __all__ = ["Outbox", "Relay", "TransactionError", "WeakDurability"]
 
 # Matches one token of SQLite's SQL. Group 1 is the token, or is empty if the match is a comment.
-_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
+_SQL_TOKEN = re.compile(r"""--[^\n]*|/\*.*?\*/|('.*?'|".*?"|`.*?`|\[.*?]|\w+|.)""", re.DOTALL)
 _TABLE = "mpqueue_outbox"
 _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
@@ -89,9 +89,10 @@ BEGIN
   END;
   RETURN NULL;
 END $$"""
-# The second inserts the row with its owner's privileges. It then restores lastval(), which returns
-# the session's value of the sequence that was advanced last, by means of a scratch sequence. The
-# final setval() leaves the session's value unchanged, and removes it from the shared sequence.
+# The second trigger inserts the row with its owner's privileges. The insert changes lastval(),
+# which the application may rely on. To restore it, the trigger advances a scratch sequence and sets
+# that to the previous value. The final setval() hides the value from other sessions, and does not
+# affect lastval().
 _ADD_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE change text := current_setting('mpqueue.change', true);
@@ -446,7 +447,7 @@ def _conflicts(
     for name, sql, guarded in found:
         # Only the SQL text has the expressions and the WHERE clause of an index.
         source = _database.text(sql or database.read(constraint, [_database.text(name)])[0][0])
-        terms, depth, tokens = [""], 0, (token or " " for token in _TOKEN.findall(source))
+        terms, depth, tokens = [""], 0, (token or " " for token in _SQL_TOKEN.findall(source))
         for token in tokens:
             if depth == 1 and token == ")":
                 break
@@ -697,8 +698,9 @@ class Relay:
     ) -> None:
         """Call `step()` repeatedly. While the queue is full, rows stay in the table.
 
-        If another transaction locks the database, log a warning and retry. The database's error is
-        raised after `stall_timeout`, or by default after 300 seconds and only with `until_empty`.
+        If another transaction locks the database, log a warning and retry. If the lock outlasts
+        `stall_timeout`, raise the database's error. If `stall_timeout` is None, the limit is 300
+        seconds with `until_empty`, and there is no limit otherwise.
 
         Args:
             interval: Seconds to sleep after a step that made no progress.

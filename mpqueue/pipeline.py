@@ -62,9 +62,10 @@ def _once_id(body: bytes, headers: Mapping[str, str]) -> str | None:
 def _sink_headers(
     item_id: str, body: bytes, headers: Mapping[str, str], moved: bool
 ) -> Mapping[str, str]:
-    """Return an item's headers for a reader that trusts `once-id` without checking it.
+    """Return the headers to send to a sink, whose readers cannot validate `once-id`.
 
-    `moved` is true if the item's position no longer corresponds to its id.
+    An invalid `once-id` is replaced with the item's ID. A missing one is added if `moved` is true,
+    which means that the ID cannot be derived from the item's position, as after a requeue.
     """
     if not moved and ONCE_ID not in headers:
         return headers

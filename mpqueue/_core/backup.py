@@ -238,7 +238,7 @@ class _Snapshot:
                     # Allocate the whole file, or later puts into it could fail on a full disk.
                     os.posix_fallocate(out, 0, size)
                     _copy(descriptor, out, 0, min(size, offset) if generation == last else size)
-                # Erase the segment's two records of how far the queue was flushed, because they may
+                # Erase the segment's two copies of the durable watermark, because they may
                 # cover items that are not in the copy.
                 for at in (layout.SEGMENT_WATERMARK_A, layout.SEGMENT_WATERMARK_B):
                     if at + layout.WATERMARK.size <= size:
@@ -338,7 +338,7 @@ class _Snapshot:
                 data = data[os.write(descriptor, data) :]
 
     def _newest_meta(self) -> bytes:
-        """Return the newer of the two records in `meta`, changed to give the copy its own UUID.
+        """Return the newer of the two slots of `meta`, changed to give the copy its own UUID.
 
         Item IDs start with the queue's UUID. The original and the copy both continue from the same
         sequence number, so with one UUID they could give different items the same ID. The copy
@@ -366,7 +366,7 @@ class _Snapshot:
         return pack_meta_slot(values)
 
     def _cursor(self, acks: Acks) -> bytes:
-        """Encode the captured acks and counters as a record of `cursor`, the file of acks."""
+        """Encode the captured acks and counters as a slot of `cursor`, the file of acks."""
         control = self._control
         bitmap, values = acks.bitmap(), control.values
         head = {

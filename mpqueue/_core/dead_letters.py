@@ -378,10 +378,10 @@ class _RedriveTarget:
         The ID alone is not enough, because a queue that is restored from older files reuses IDs.
         """
         block, rest = item.id[:-2], item.id[-2:]
-        mark = rest.encode() + bytes.fromhex(checksum(item.body, item.headers))
+        fingerprint = rest.encode() + bytes.fromhex(checksum(item.body, item.headers))
         seen = self._seen.get(block, b"")
-        self._seen[block] = seen + mark
-        return mark not in seen
+        self._seen[block] = seen + fingerprint
+        return fingerprint not in seen
 
 
 class _Pass:

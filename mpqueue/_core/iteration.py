@@ -29,7 +29,8 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
-_LIVELOCK_ITEMS = 32  # Fewer items that keep expiring are assumed to be jobs that hang.
+# A livelock is reported only if this many items keep expiring. A few may just be jobs that hang.
+_LIVELOCK_ITEMS = 32
 
 
 class LoopState(Generic[T]):
@@ -40,7 +41,8 @@ class LoopState(Generic[T]):
     def __init__(self, queue: Any) -> None:
         self._queue = queue
         self._path = queue.path
-        # The items that were redelivered since the last ack, and two counters as of the first one.
+        # The seqs of the items redelivered since the last ack. `_acked` and `_expired` are the
+        # queue's counts of acks and expired leases at the first of those redeliveries.
         self._retried: set[int] = set()
         self._acked = self._expired = -1
         self._previous: Item[T] | None = None

@@ -33,7 +33,8 @@ class _PerThread(threading.local):
 
 
 this_thread = _PerThread()
-# The token of the latest record_read() call. New tasks and asyncio.to_thread() inherit it.
+# The read ID of the current item, which is the keyed item that this context read last. New tasks
+# and asyncio.to_thread() inherit it.
 _current: ContextVar[object] = ContextVar("mpqueue_item", default=False)
 # For each queue UUID, the highest seq of an item with a key that this process has read.
 _highest_read: dict[bytes | str, int] = {}
@@ -42,27 +43,27 @@ job_id: Callable[[], str] = lambda: os.environ.get("MPQUEUE_ID", "")  # noqa: E7
 
 
 def record_read(uuid: bytes | str, seq: int) -> object:
-    """Make an item with a key the current item of this context, and return a token for it."""
+    """Make a keyed item the current item, and return a read ID, which is a unique object."""
     if seq > _highest_read.get(uuid, 0):
         _highest_read[uuid] = seq
-    _current.set(token := object())
-    return token
+    _current.set(read_id := object())
+    return read_id
 
 
-def is_current(token: object) -> bool:
-    """Return whether `token` identifies the current item of this context."""
-    return token is _current.get()
+def is_current(read_id: object) -> bool:
+    """Return whether `read_id` identifies the current item of this context."""
+    return read_id is _current.get()
 
 
-def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, token: object) -> bool:
+def check_duplicate(path: str, uuid: bytes | str, seq: int, delayed: bool, read_id: object) -> bool:
     """Return whether a duplicate of the item `seq` must be refused. Warn if it may be a retry.
 
-    `token` is the result of `record_read()` if that item is in flight, and otherwise None.
+    `read_id` is the result of `record_read()` if that item is in flight, and otherwise None.
     """
     is_job = isinstance(uuid, bytes) and job_id().split(":")[::2] == [uuid.hex(), str(seq)]
-    if delayed and (is_job or is_current(token)):
+    if delayed and (is_job or is_current(read_id)):
         return True
-    if is_job or token or (delayed and seq <= _highest_read.get(uuid, 0)):
+    if is_job or read_id or (delayed and seq <= _highest_read.get(uuid, 0)):
         warn_same_key(path)
     return False
 

@@ -85,13 +85,13 @@ def _checksum(data: bytes) -> bytes:
 
 
 def pack_meta_slot(values: dict[str, Any]) -> bytes:
-    """Encode one of the two records (slots) of the file `meta`, with its checksum."""
+    """Encode one of the two slots of the file `meta`, with its checksum."""
     slot = layout.META_SLOT.pack(values)[:-8]
     return slot + _checksum(slot)
 
 
 def intact_meta_slots(directory: Path) -> list[dict[str, Any]]:
-    """Read the two records (slots) of the file `meta`, and return those with a valid checksum."""
+    """Read the two slots of the file `meta`, and return those with a valid checksum."""
     data = read_file(directory / "meta", _META_BYTES)
     slots = (data[: layout.PAGE], data[layout.PAGE :])
     return [layout.META_SLOT.unpack(slot) for slot in slots if slot[-8:] == _checksum(slot[:-8])]

@@ -500,7 +500,7 @@ class Tasks(FastTasks):
             if value is ... and call.interrupted and len(rest) == 1:
                 self._interrupt(rest[0].item)
             elif any(each.interrupted for each in calls):
-                self._hold([each.item for each in rest])
+                self._keep_in_flight([each.item for each in rest])
             else:
                 failed |= failed_items(rest, calls)
                 items += [each.item for each in rest if each.item not in failed]
@@ -527,7 +527,7 @@ class Tasks(FastTasks):
                 item.dead_letter(reason)
             except (MpqueueError, OSError) as error:
                 with self._lock:
-                    self._hold([item])
+                    self._keep_in_flight([item])
                     if not item.settled:
                         self._failed[item] = reason
                 outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
@@ -553,13 +553,13 @@ class Tasks(FastTasks):
                     del self._interrupted[seq]
 
     def _interrupt(self, item: Any) -> None:
-        """Nack an item whose job was canceled, as `with item:` does. Otherwise, hold it."""
+        """Nack an item whose job was canceled, as `with item:` does. Keep others in flight."""
         if unwinding.job_canceled():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
                 item.nack(reason="CancelledError")
-        self._hold([item])
+        self._keep_in_flight([item])
 
-    def _hold(self, items: list[Any]) -> None:
+    def _keep_in_flight(self, items: list[Any]) -> None:
         """Keep interrupted items in flight without acking them.
 
         They are not nacked, because code written for `queue.Queue` does not expect redelivery.
@@ -717,8 +717,8 @@ class Tasks(FastTasks):
         """
         withheld = stats.ready_items and self._at_limit()
         full = not stats.delayed_items and _out_of_space(queue)
-        suspect = self._suspect()
-        if not (self._count and (withheld or full)) or (self._lease < math.inf and not suspect):
+        owes_acks = self._may_owe_acks()
+        if not (self._count and (withheld or full)) or (self._lease < math.inf and not owes_acks):
             self._stall = None
             return
         now, progress, stall = time.monotonic(), self.delivered + self.finished, self._stall
@@ -731,7 +731,7 @@ class Tasks(FastTasks):
             if prolonged and (withheld or self.deferred):
                 self._warn(problem)
             return
-        if prolonged or (noticeable and suspect):
+        if prolonged or (noticeable and owes_acks):
             self._warn(problem)
         deadlocked = noticeable and left == math.inf and threading.active_count() == 1
         # No other thread is known to be working on the items, so nothing is expected to ack them.
@@ -743,7 +743,7 @@ class Tasks(FastTasks):
         if deadlocked or abandoned:
             raise UnfinishedTasks(self._explain(problem))
 
-    def _suspect(self) -> bool:
+    def _may_owe_acks(self) -> bool:
         """Return whether finished items may still be unacked.
 
         This is the case if acks are deferred or if task_done() has never been called.
@@ -754,7 +754,7 @@ class Tasks(FastTasks):
         # Do not enforce UNACKED_MAX if the queue has leases and task_done() is working normally.
         # Such an application may deliberately omit task_done() for a failed item and let its lease
         # expire.
-        if self._count < UNACKED_MAX or (self._lease < math.inf and not self._suspect()):
+        if self._count < UNACKED_MAX or (self._lease < math.inf and not self._may_owe_acks()):
             return False
         return self._count - self.deferred >= UNACKED_MAX or not self._may_have_slow_job()
 

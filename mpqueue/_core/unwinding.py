@@ -187,11 +187,11 @@ class _Forwarding:
 
         @functools.wraps(bound)
         def call(*args: Any, **kwargs: Any) -> Any:
-            token = _forwarded.set(found)
+            previous = _forwarded.set(found)
             try:
                 return bound(*args, **kwargs)
             finally:
-                _forwarded.reset(token)
+                _forwarded.reset(previous)
 
         return call
 

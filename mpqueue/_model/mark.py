@@ -25,7 +25,7 @@ CODE_OF_BYTE: Final = tuple(
 
 
 class Mark(NamedTuple):
-    """The consumer's record of an item, decoded from the first 8 bytes of the item's frame.
+    """The state of an item, decoded from the first 8 bytes of the item's frame.
 
     `attempts` is the number of deliveries, and `due` is the time of the retry as Unix time in
     nanoseconds. `number` is the serial number of a "resolved" mark. A field that does not apply is

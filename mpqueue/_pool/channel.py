@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe
 from typing import Literal, NamedTuple
 
-from mpqueue._pool.job import JobRecord
+from mpqueue._pool.job import JobTuple
 from mpqueue._util import linux
 
 JOB, END, QUIT = b"j", b"e", b"q"
@@ -147,7 +147,7 @@ class WorkerEnd:
         for end in (self.tokens, self.batch, self.lifeline):
             os.set_inheritable(end.fileno(), False)
 
-    def jobs(self) -> Iterator[tuple[int, JobRecord]]:
+    def jobs(self) -> Iterator[tuple[int, JobTuple]]:
         """Yield each job with its position in its batch, until the supervisor sends QUIT.
 
         After the last job of each batch, a "finished" report is sent to the supervisor.
@@ -204,7 +204,7 @@ class Channel:
         """Return the descriptor that is readable when the worker has reported."""
         return self._socket.fileno()
 
-    def send(self, batch: list[JobRecord]) -> None:
+    def send(self, batch: list[JobTuple]) -> None:
         """Give an idle worker a batch of at most BATCH_MAX jobs."""
         with open(self.worker_end.batch.fileno(), "wb", closefd=False) as file:
             file.seek(0)

@@ -42,7 +42,7 @@ class Application:
     initializer: Callable[..., object] | str | None
     initargs: tuple[Any, ...]
     start_method: str | None
-    """The application's default in `multiprocessing`, or None for that of the platform."""
+    """The application's default start method, or None for the platform's default."""
 
 
 def main(
@@ -63,10 +63,12 @@ def main(
     if method == "fork":
         output.after_fork(shared)
     output.prevent_freezing(forked=method == "fork")
-    # The workers share the descriptors that the fork server has opened, which is safe.
+    # Do not warn about files that the fork server opened with mode "w". They were truncated only
+    # once, and all workers share one file offset.
     preloaded = output.truncated_files() if method == "forkserver" else set()
     _configure_process(end)
-    # multiprocessing has made the pool's method the default, which would affect the handler.
+    # multiprocessing has made the pool's start method this process's default. Restore the
+    # application's default, because the handler may start processes too.
     multiprocessing.set_start_method(application.start_method, force=True)
     _serve(application, end, inherited, preloaded)
     failures = output.finalize(inherited, needed=end) + stray_errors.thread_failures[:1]
@@ -130,8 +132,8 @@ def _run_jobs(
     files: output.OpenFiles,
 ) -> None:
     pid, first = os.getpid(), True
-    for position, record in end.jobs():
-        value = record[0]
+    for position, fields in end.jobs():
+        value = fields[0]
         if codec is not None:
             try:
                 value = codec.decode(value)
@@ -142,7 +144,7 @@ def _run_jobs(
                 end.end_output()
                 end.send(Report("undecodable", position, cause, cause))
                 continue
-        job.running = record
+        job.running = fields
         stray_errors.errors.clear()
         earlier_failures = len(stray_errors.thread_failures)
         before = uncommitted.puts_started()

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 # The stored body, followed by the fields of Job. Jobs are sent to workers as plain tuples, which
 # are much cheaper to pickle than dataclasses.
-JobRecord = tuple[bytes, str, int, dict[str, str], float]
+JobTuple = tuple[bytes, str, int, dict[str, str], float]
 
 # This is a global rather than a context variable, so that threads started by a handler see it too.
-running: JobRecord | None = None
+running: JobTuple | None = None
 
 
 @dataclass(frozen=True)
@@ -46,9 +46,9 @@ def current_job() -> Job:
             def charge(order):
                 payments.charge(order, idempotency_key=mpqueue.current_job().id)
     """
-    if (record := running) is None:
+    if (fields := running) is None:
         raise RuntimeError("no job is running; call current_job() from the handler of a WorkerPool")
-    return Job(*record[1:])
+    return Job(*fields[1:])
 
 
 current_job.__module__ = "mpqueue"

@@ -43,7 +43,7 @@ class OutputRelay:
         return ()
 
     def submit(self, items: Sequence[Item[Any]], outputs: Sequence[JobOutput]) -> None:
-        """Start to deliver `outputs`. Unless there are none, `items` are then awaiting output."""
+        """Start to deliver `outputs`. If there are any, take() returns `items` afterward."""
 
     def take(self, signalled: bool) -> Sequence[Item[Any]]:
         """Remove and return the items whose output has been delivered, so they can be acked.
@@ -54,7 +54,10 @@ class OutputRelay:
         return ()
 
     def announce_stall(self, uuid: str, progress: int) -> None:
-        """Tell the reader that the queue stays at this progress_of() value until it reads more."""
+        """Tell the reader of stdout that no item can be acked until it reads more output.
+
+        `progress` is the current progress_of() value of the queue `uuid`.
+        """
 
     def sync(self) -> None:
         """Make the delivered output durable, or raise OSError."""
@@ -66,7 +69,7 @@ class OutputRelay:
         """
 
     def suspects(self) -> Sequence[Item[Any]]:
-        """Return the items whose output the reader may have rejected, given that it has exited."""
+        """After the reader has exited, return the items whose output may have made it fail."""
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:

@@ -46,7 +46,8 @@ _RUNNING = {
 }
 _WRITE_METHODS = ("write", "_writecheck", "addfile", "__setitem__", "__delitem__")
 
-_freeze = gc.freeze  # A worker replaces this function, but its jobs can start pools too.
+# prevent_freezing() disables gc.freeze(). Keep the original for a job that starts its own pool.
+_freeze = gc.freeze
 
 Files = list["weakref.ref[Any]"]
 
@@ -162,8 +163,8 @@ class OpenFiles:
             _break_gzip_cycles()
         if sys.version_info < (3, 13):
             # These versions do not pass the errors of a file's finalizer to sys.unraisablehook.
-            # Cover the file classes that are written in Python, such as GzipFile. The text or
-            # buffering layer around such a file calls _dealloc_warn() when it is discarded.
+            # Catch them here for the file classes that are written in Python, such as GzipFile. The
+            # text or buffering layer around such a file calls _dealloc_warn() when it is discarded.
             base: Any = io.BufferedIOBase
             base.__del__ = _close_discarded
             base._dealloc_warn = lambda file, wrapper: _record_errors(file)
@@ -176,7 +177,8 @@ class OpenFiles:
         """Flush stdout and the files. Raise OSError if one of them cannot be written."""
         self.left_open = False
         linux.flush_c_stdout()
-        # TextIOWrapper(sys.stdout.buffer) bypasses open(), but it adds a reference to the buffer.
+        # A job can create TextIOWrapper(sys.stdout.buffer) without calling open(). Search for such
+        # a wrapper whenever the buffer's reference count grows.
         if (references := sys.getrefcount(self._stdout)) > self._stdout_references:
             self._stdout_references = references
             self._files = list({id(each()): each for each in self._files + output_files()}.values())
@@ -233,7 +235,7 @@ def _record_errors(file: Any) -> None:
 
 
 def _break_gzip_cycles() -> None:
-    """Have a discarded GzipFile closed at once, as in other Python versions, not in a later job."""
+    """Remove the reference cycle that delays closing a discarded GzipFile until a later job."""
     import gzip
 
     kind = vars(gzip)["_WriteBufferStream"]

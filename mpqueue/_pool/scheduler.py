@@ -218,8 +218,10 @@ class Scheduler(Supervisor):
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
+            # Submit the output of each retry separately, so that the job can be identified if the
+            # reader of stdout rejects its output again.
             retried = self.output.captures and any(item.attempts > 1 for item in items)
-            for part in [[item] for item in items] if retried else [items]:  # See stdout_relay.
+            for part in [[item] for item in items] if retried else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
     def _settle(self, item: Any, report: Report) -> None:

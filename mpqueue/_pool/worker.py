@@ -82,7 +82,7 @@ class Worker(Child):
         self.exit_failure: str | None = None
         """What failed while the process was exiting, "" if nothing did, or None if unreported."""
         self.compressed_file = ""
-        """The path of a compressed file that was open after the first successful job, or ""."""
+        """The path of a compressed file that a successful job left open, or ""."""
         self.lingering = False
         """Whether the process has quit, but its subprocesses are still running."""
         self.quit_by = math.inf

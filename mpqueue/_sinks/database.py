@@ -37,9 +37,9 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,30}", re.ASCII)
 _NAME_IN_SCHEMA = re.compile(rf"({_NAME.pattern}\.)?{_NAME.pattern}", re.ASCII)
 _SAVEPOINT = "mpqueue_point"
 _RELAY_LOCK = "(hashtext('mpqueue relay'), hashtext(to_regclass(?)::oid::text))"
-_MARK = "default_transaction_read_only"
-# For each PostgreSQL connection, an object that stands for the last transaction that set _MARK.
-_marked: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
+_TAG_SETTING = "default_transaction_read_only"
+# For each PostgreSQL connection, a unique object that identifies its last tagged transaction.
+_tagged: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
 
 
 class WeakDurability(MpqueueError, ValueError):
@@ -124,7 +124,7 @@ class Database(Protocol):
         """
 
     def relay_step(self, table: str) -> contextlib.AbstractContextManager[bool]:
-        """Yield whether the relay has its lock, which lasts until the block commits or ends."""
+        """Try to hold the relay lock until the block commits or ends. Yield whether it is held."""
 
     def settings(self) -> tuple[dict[str, str], str]:
         """Return the durability settings and a description of their weakness ("" if none)."""
@@ -221,7 +221,7 @@ def has_written(connection: sqlite3.Connection) -> bool:
     return False
 
 
-def _is_private(
+def _is_uncommitted(
     connection: sqlite3.Connection, file: str, table: str, row_id: int, key: object
 ) -> bool:
     """Return whether an outbox row is visible to this connection, but not to a new one."""
@@ -338,7 +338,7 @@ class Sqlite:
             rows
             and opened
             and (alive := reference())
-            and _is_private(alive, opened[0], table, *rows[0])
+            and _is_uncommitted(alive, opened[0], table, *rows[0])
         )
 
     def run(self, sql: str, arguments: Sequence[object] = ()) -> int:
@@ -491,28 +491,30 @@ class Postgres:
             raise _no_transaction()
 
     def track_insert(self, table: str) -> Callable[[], bool]:
-        """Mark the transaction, so that its end can be detected without a query.
+        """Tag the transaction, so that its end can be detected without a query.
 
         By the time of the check, a pool may have lent the connection to another thread, and a query
-        would run in that thread's transaction. The setting _MARK has no effect on a transaction
-        that has begun, and PostgreSQL 14 and later notify the client when it reverts.
+        would run in that thread's transaction. The tag is a SET LOCAL of _TAG_SETTING, which does
+        not affect the running transaction. The setting reverts when the transaction ends, and
+        PostgreSQL 14 and later report that change to the client.
         """
         with self._connection.lock:
-            unmarked = self._connection.info.parameter_status(_MARK) == "off"
+            untagged = self._connection.info.parameter_status(_TAG_SETTING) == "off"
             pipelined = bool(self._connection.info.pipeline_status)
         status = self._psycopg.pq.TransactionStatus
-        if unmarked:
-            _marked[self._connection] = object()
+        if untagged:
+            _tagged[self._connection] = object()
             if pipelined:  # The transaction status is unknown while results are pending.
                 self._cursor().execute("SELECT 1", prepare=False).fetchall()
             explicit = self._connection.info.transaction_status == status.INTRANS
-            self.run(f"SET LOCAL {_MARK} = on")
-            # The server reports the setting only at a synchronization point, which a nested
-            # pipeline sends. That would commit an implicit transaction, so it is not tracked.
+            self.run(f"SET LOCAL {_TAG_SETTING} = on")
+            # In pipeline mode, the server reports the setting only after a Sync message. Send one
+            # by opening a nested pipeline. A Sync would commit an implicit transaction, so such a
+            # transaction is not tracked.
             if pipelined and explicit:
                 with self._connection.pipeline():
                     pass
-        reference, transaction = weakref.ref(self._connection), _marked.get(self._connection)
+        reference, transaction = weakref.ref(self._connection), _tagged.get(self._connection)
 
         def is_open() -> bool:
             connection = reference()
@@ -520,9 +522,9 @@ class Postgres:
                 return False
             try:
                 return (
-                    _marked[connection] is transaction
+                    _tagged[connection] is transaction
                     and connection.info.transaction_status in (status.INTRANS, status.ACTIVE)
-                    and connection.info.parameter_status(_MARK) == "on"
+                    and connection.info.parameter_status(_TAG_SETTING) == "on"
                 )
             finally:
                 connection.lock.release()
@@ -586,7 +588,8 @@ class Postgres:
 
         A pooler's session outlives the relay and serves other clients, so it must not keep a lock.
         """
-        # A pooler reports a process ID of its own, because it has to route cancel requests.
+        # Detect a connection pooler, which gives its clients a process ID that differs from the
+        # server's.
         pid = self.read("SELECT pg_backend_pid()")[0][0]
         self._pooled = pid != self._connection.info.backend_pid
         name = [self.table(table)]

@@ -1,8 +1,9 @@
 """Let a command of `mpqueue exec` ask whether its put into the same queue would wait forever.
 
 Commands inherit no descriptors from `exec`, so they send a datagram to an abstract Unix socket. An
-environment variable holds a token of the form "QUEUE_UUID.RUN:JOB", where the part before the colon
-is the socket's name. Any local user can see that name, but cannot guess the random JOB.
+environment variable holds the job's address, of the form "QUEUE_UUID.RUN:JOB", where the part
+before the colon is the socket's name. Any local user can see that name, but cannot guess the random
+JOB.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ _REPLY_TIMEOUT_S = 1.0
 
 def is_deadlocked(queue: Any, progress: int) -> bool:
     """Report that a put into `queue` is blocked, and return whether `exec` has refused it."""
-    token = os.environb.get(VARIABLE, b"")
-    if token.startswith(queue.uuid.encode()):
+    job_address = os.environb.get(VARIABLE, b"")
+    if job_address.startswith(queue.uuid.encode()):
         with contextlib.suppress(OSError), contextlib.closing(_open(b"")) as connection:
             connection.settimeout(_REPLY_TIMEOUT_S)
-            connection.connect(b"\0" + token.partition(b":")[0])
-            connection.send(progress.to_bytes(8) + token)
+            connection.connect(b"\0" + job_address.partition(b":")[0])
+            connection.send(progress.to_bytes(8) + job_address)
             return connection.recv(1) == b"1"
     return False
 
@@ -45,12 +46,12 @@ class Listener:
         with contextlib.suppress(OSError):
             self.socket = _open(b"\0" + self._name.encode())
 
-    def new_token(self) -> bytes:
+    def new_address(self) -> bytes:
         """Return the value of VARIABLE for a new command."""
         return f"{self._name}:{os.urandom(8).hex()}".encode()
 
     def answer(self, refuses: Callable[[bytes, int], bool]) -> None:
-        """Answer one report with the result of `refuses(token, progress)`."""
+        """Answer one report with the result of `refuses(job_address, progress)`."""
         assert self.socket is not None
         with contextlib.suppress(OSError):
             data, sender = self.socket.recvfrom(256)

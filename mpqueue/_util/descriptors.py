@@ -147,8 +147,9 @@ class Descriptor:
     def fileno(self) -> int:
         """Return the descriptor's number, or raise OSError if any code has closed it.
 
-        A forked child works under its parent's lock, and takes the lock here once it is free. It
-        gets BlockingIOError if the parent has exited and another process has taken the lock.
+        If the file was locked before a fork, the child tries to take the lock here. While the
+        parent is alive, the child may use the file without the lock. After that, BlockingIOError is
+        raised if another process has the lock.
         """
         if self.closed or self.lost:
             who = "" if self.closed else " by other code in this process"
@@ -162,7 +163,7 @@ class Descriptor:
         return self._fd
 
     def lock(self, wait: bool = False) -> bool:
-        """Try to lock the file exclusively. An idle forked child does not keep the lock held."""
+        """Lock the file exclusively, or return False. A forked child does not inherit the lock."""
         _LOCKED.add(self)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
@@ -177,7 +178,7 @@ class Descriptor:
 
 
 def _drop_inherited_locks() -> None:
-    """Reopen each locked file under the same number, because a lock belongs to the open file."""
+    """Reopen the locked files in a forked child, so that it does not keep its parent's locks."""
     for fd in [each._fd for each in _LOCKED if not (each.closed or each.lost)]:
         with contextlib.suppress(OSError), closing(linux.reopen(fd)) as new:
             fcntl.fcntl(new, fcntl.F_SETSIG, fcntl.fcntl(fd, fcntl.F_GETSIG))

@@ -1,7 +1,7 @@
-"""Wrap Python signal handlers, to count interruptions and to defer handlers in state changes.
+"""Wrap Python signal handlers, so that they can be counted and deferred.
 
 A `with item:` block that catches KeyboardInterrupt or SystemExit ends normally although its work is
-unfinished. Python keeps no record of a caught exception, so this module keeps one.
+unfinished. A caught exception leaves no trace, so this module counts the interruptions.
 SIGINT or SIGTERM counts as an interruption in two cases:
 
 - Its handler raises an exception.
@@ -72,8 +72,8 @@ def _run_pending() -> None:
 def defer_signals(on_raise: Callable[[Any, Any], None] | None = None) -> Callable[[F], F]:
     """Return a decorator that defers Python signal handlers until the outermost such call ends.
 
-    If a deferred handler raises, the caller never receives the function's result. `on_raise` is
-    then called with the result, unless that is None, and the exception.
+    If a deferred handler raises, the caller never receives the function's result. Unless the result
+    is None, `on_raise(result, exception)` is then called, for example to undo the call.
     """
 
     def decorate(function: F) -> F:
@@ -117,7 +117,7 @@ class Condition:
             _run_pending()
             return waiter.acquire(True, timeout)
         finally:
-            _deferral.depth += depth  # This comes first, because any call can run a handler.
+            _deferral.depth += depth  # Do this before any call, which could run a handler.
             self._lock.acquire()
             if waiter in self._waiters:
                 self._waiters.remove(waiter)

@@ -1,6 +1,6 @@
 """Report problems through the `mpqueue` logger or the `warnings` module.
 
-`logging` is slow to import, so it is loaded for the first record. The logger has no NullHandler,
+`logging` is slow to import, so it is loaded for the first warning. The logger has no NullHandler,
 because a log record is the only report of some losses. Python therefore prints warnings to stderr
 if the application has not configured logging.
 """

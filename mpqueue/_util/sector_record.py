@@ -11,7 +11,7 @@ from mpqueue import _native
 T = TypeVar("T")
 
 SIZE = 512
-"""The size of a record in bytes. Disks write a sector of this size atomically."""
+"""The size of a sector record in bytes. Disks write a sector of this size atomically."""
 
 
 def pack(values: Mapping[str, object]) -> bytes:
@@ -23,7 +23,7 @@ def pack(values: Mapping[str, object]) -> bytes:
 
 
 def unpack(slot: bytes, kind: Callable[..., T]) -> T | None:
-    """Return `kind(**values)`, or None if the record is corrupt or has different fields."""
+    """Return `kind(**values)`, or None if the sector is corrupt or has different fields."""
     text, check = slot[: SIZE - 17], slot[SIZE - 17 :]
     if check != b"%016x\n" % _native.xxh64(text):
         return None

@@ -47,17 +47,19 @@ class _Puts(dict[Any, tuple[int, Callable[[], object], tuple[str, str]]]):
 
     prune_at = _PRUNE_MIN
     block: object = None  # Identifies the caller's latest begin_block() call.
-    overtaken: object = 0  # The key of a put that was unfinished when the caller acked an item.
+    # The key of a put that was unfinished when the caller acked an item. See
+    # record_unchecked_ack().
+    unfinished_at_ack: object = 0
 
     def is_unfinished(self, key: object) -> bool:
         """Return whether there is an unfinished put with this key."""
         return bool((entry := self.get(key)) and entry[1]())
 
-    def is_suspended(self) -> bool:
-        """Return whether the put `overtaken` is still unfinished. If it is not, forget it."""
-        if not self.is_unfinished(self.overtaken):
-            self.overtaken = 0
-        return bool(self.overtaken)
+    def checks_suspended(self) -> bool:
+        """Return whether the put `unfinished_at_ack` is still unfinished. If not, forget it."""
+        if not self.is_unfinished(self.unfinished_at_ack):
+            self.unfinished_at_ack = 0
+        return bool(self.unfinished_at_ack)
 
     def add(self, key: object, *entry: Any) -> None:
         """Add an entry as the newest one."""
@@ -91,7 +93,10 @@ def _own_puts() -> _Puts:
 
 
 def begin_block() -> int:
-    """Attribute new child tasks to the item that the caller starts, and return `puts_started()`."""
+    """Note that the caller starts to process an item, and return `puts_started()`.
+
+    The puts of asyncio tasks that the caller creates from now on belong to that item.
+    """
     if call_stack.running_loop():
         puts = _own_puts()
         puts.block = object()
@@ -100,7 +105,7 @@ def begin_block() -> int:
 
 
 def _share_with_parent(puts: _Puts, key: int) -> None:
-    """Add a put of the caller to the puts of the task in whose block the caller was created."""
+    """Add a put to the parent task's puts too, unless the parent has begun another item."""
     parent, block = _block.get() or (puts, None)
     if parent is not puts and parent.block is block and (task := call_stack.calling_task()):
         number, _, advice = puts[key]
@@ -221,14 +226,15 @@ def _is_canceled(number: int) -> bool:
 
 
 def record_unchecked_ack() -> None:
-    """Suspend the caller's checks for as long as one of its current puts is unfinished.
+    """Note that the caller acks an item without calling refuse_uncommitted().
 
-    That put may contain the work of the acked item. Raising UnsettledItem for a later item would
-    abort the put, and so cause the loss that the check is meant to prevent.
+    If one of the caller's puts is unfinished, disable that check until the put finishes. The put
+    may contain the work of the acked item. Raising UnsettledItem for a later item would abort the
+    put, and so cause the loss that the check is meant to prevent.
     """
-    if puts_started() and not (puts := _own_puts()).is_suspended():
+    if puts_started() and not (puts := _own_puts()).checks_suspended():
         unfinished = (key for key, (_, is_unfinished, _) in list(puts.items()) if is_unfinished())
-        puts.overtaken = next(unfinished, 0)
+        puts.unfinished_at_ack = next(unfinished, 0)
 
 
 def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
@@ -237,7 +243,7 @@ def refuse_uncommitted(before: int, exempt: Container[int] = ()) -> None:
     `before` is the value that `puts_started()` returned when the item was received. `exempt` has
     the id() of each connection whose transaction will be committed before the ack.
     """
-    if puts_started() == before or (puts := _own_puts()).is_suspended():
+    if puts_started() == before or (puts := _own_puts()).checks_suspended():
         return
     for key, (number, is_unfinished, (cause, remedy)) in reversed(list(puts.items())):
         if number <= before:

@@ -53,8 +53,9 @@ def refuse_yield(depth: int = 0) -> None:
 def _block_yields(code: CodeType, offset: int, constants: bool) -> bool | None:
     """Return whether the `with` block of the call at bytecode `offset` contains a yield.
 
-    That is the block that the call enters, or else the innermost block that encloses the call.
-    Return None if there is neither. A yield of a constant counts only if `constants` is true.
+    The relevant block is the one that the call enters, or else the innermost block that encloses
+    the call. Return None if there is neither. A yield of a constant counts only if `constants` is
+    true.
 
     An instruction is inside the block if an exception there would reach the block's handler.
     """

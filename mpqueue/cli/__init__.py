@@ -60,7 +60,9 @@ def _dispatch(words: list[str]) -> int:
     if not (secret and (reader := stdout_pipe.Reader()).is_pipe):
         return int(args.run(args))
     pipe_format.announce_decrypted(reader.descriptor)
-    if (code := int(args.run(args))) < 128:  # The announcement ends when this process exits.
+    # The announcement is a lock that ends with this process, so wait until the output has been
+    # read, unless a signal stopped the command.
+    if (code := int(args.run(args))) < 128:
         sys.stdout.flush()
         reader.wait("the reader must learn that the output is decrypted")
     return code

@@ -14,7 +14,7 @@ from typing import Any
 
 from mpqueue._util.extras import library
 from mpqueue.codecs.encrypted import _Bound
-from mpqueue.codecs.keys import KeyRecord, KeyRing
+from mpqueue.codecs.keys import KeyRing, KeyState
 from mpqueue.codecs.plain import Bytes
 from mpqueue.exceptions import KeyMismatch
 
@@ -29,14 +29,14 @@ _FIXED_REASONS = ("parked", "rejected", "cannot be decoded", "attempts")
 class FieldCipher:
     """Encrypts and decrypts the deduplication keys and failure reasons of a queue. Thread-safe."""
 
-    def __init__(self, ring: KeyRing, record: KeyRecord) -> None:
-        """Derive the ciphers. The encryption keys must have been checked against `record`."""
+    def __init__(self, ring: KeyRing, key_state: KeyState) -> None:
+        """Derive the ciphers. The encryption keys must have been checked against `key_state`."""
         aead = library("cryptography.hazmat.primitives.ciphers.aead", "crypto")
         self._invalid = library("cryptography.exceptions", "crypto").InvalidTag
-        self._dedup = aead.AESSIV(ring.dedup_key(record))
+        self._dedup = aead.AESSIV(ring.dedup_key(key_state))
         # Use the codec name "reason". The authentication tag covers the name, so an encrypted
         # reason cannot be passed off as a body.
-        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, record[0])
+        self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, key_state[0])
 
     def encrypt_key(self, key: bytes) -> bytes:
         """Return the stored form of a deduplication key, which is 16 bytes longer."""

@@ -1,4 +1,4 @@
-"""Load encryption keys, derive subkeys, and verify keys against a queue's record.
+"""Load encryption keys, derive subkeys, and verify keys against a queue's key state.
 
 Invariants:
 
@@ -26,7 +26,7 @@ from mpqueue._native import Queue
 from mpqueue._util.extras import library
 from mpqueue.exceptions import KeyMismatch
 
-KeyRecord = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
+KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
 """A queue's UUID, codec name, (key ID, check value) pairs with the oldest first, and dedup mask."""
 
 KEY_BYTES = 32
@@ -104,26 +104,26 @@ class KeyRing(_Unpicklable):
         purpose = b"mpqueue key check %d" % id
         return bytes(self.derive(id, bytes.fromhex(uuid), purpose, CHECK_BYTES))
 
-    def dedup_secret(self, record: KeyRecord) -> _Secret:
+    def dedup_secret(self, key_state: KeyState) -> _Secret:
         """Return the secret that protects deduplication keys. Key rotation preserves it (K4)."""
-        uuid, _, recorded, mask = record
+        uuid, _, recorded, mask = key_state
         return self._masked(mask, recorded[-1][0] if recorded else self.current, uuid)
 
-    def dedup_mask(self, record: KeyRecord) -> bytes:
+    def dedup_mask(self, key_state: KeyState) -> bytes:
         """Return the masked dedup secret to store when the current key becomes the newest one."""
-        return bytes(self._masked(self.dedup_secret(record), self.current, record[0]))
+        return bytes(self._masked(self.dedup_secret(key_state), self.current, key_state[0]))
 
-    def dedup_key(self, record: KeyRecord) -> _Secret:
+    def dedup_key(self, key_state: KeyState) -> _Secret:
         """Return the AES-SIV key that encrypts the queue's deduplication keys."""
         kdf = self._hkdf(self._hashes.SHA256(), 2 * KEY_BYTES, None, b"mpqueue aes-256-siv 1")
-        return _Secret(kdf.derive(self.dedup_secret(record)))
+        return _Secret(kdf.derive(self.dedup_secret(key_state)))
 
     def _masked(self, data: bytes, id: int, uuid: str) -> _Secret:
         pad = self.derive(id, bytes.fromhex(uuid), b"mpqueue dedup pad %d" % id, KEY_BYTES)
         return _Secret(a ^ b for a, b in zip(data, pad, strict=True))
 
-    def verify(self, record: KeyRecord, path: str) -> bool:
-        """Check the keys against `record`, and return whether it includes the current key.
+    def verify(self, key_state: KeyState, path: str) -> bool:
+        """Check the keys against `key_state`, and return whether it includes the current key.
 
         Raise KeyMismatch if a key differs from the recorded key with the same ID, or if the queue's
         newest key is missing.
@@ -131,7 +131,7 @@ class KeyRing(_Unpicklable):
         # Import hmac on demand, because it loads OpenSSL, which most programs do not need.
         from hmac import compare_digest
 
-        uuid, _, recorded, _ = record
+        uuid, _, recorded, _ = key_state
         for id, check in recorded:
             if id in self._keys and not compare_digest(self.check(id, uuid), check):
                 raise KeyMismatch(
@@ -146,22 +146,22 @@ class KeyRing(_Unpicklable):
         return any(id == self.current for id, _ in recorded)
 
 
-def register_keys(queue: Queue[object], ring: KeyRing) -> KeyRecord:
-    """Verify `ring` against an open queue, and durably record its current key if that is new.
+def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
+    """Verify `ring` against an open queue, and durably key_state its current key if that is new.
 
     If another process records a key concurrently, the verification is repeated.
 
     Returns:
-        The key record that `ring` was verified against.
+        The key key_state that `ring` was verified against.
     """
     while True:
-        record = queue._keys()
-        if ring.verify(record, queue.path):
-            return record
-        newest = record[2][-1] if record[2] else None
-        check = ring.check(ring.current, record[0])
-        if queue._add_key(newest, ring.current, check, ring.dedup_mask(record)):
-            return record
+        key_state = queue._keys()
+        if ring.verify(key_state, queue.path):
+            return key_state
+        newest = key_state[2][-1] if key_state[2] else None
+        check = ring.check(ring.current, key_state[0])
+        if queue._add_key(newest, ring.current, check, ring.dedup_mask(key_state)):
+            return key_state
 
 
 def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyRing:

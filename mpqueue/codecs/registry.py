@@ -20,7 +20,7 @@ from mpqueue.codecs.compressed import Zstd
 from mpqueue.codecs.encrypted import SUFFIX as _AES
 from mpqueue.codecs.encrypted import Aes
 from mpqueue.codecs.fields import FieldCipher
-from mpqueue.codecs.keys import KeyRecord, register_keys
+from mpqueue.codecs.keys import KeyState, register_keys
 from mpqueue.codecs.packed import Msgpack
 from mpqueue.codecs.plain import Bytes, Json, UnsafePickle
 from mpqueue.exceptions import CodecError, KeyMismatch, OptionsMismatch
@@ -150,17 +150,17 @@ def warn_if_key_is_unused(name: str, path: str) -> None:
         )
 
 
-def verify(codec: Codec[Any] | None, record: KeyRecord, path: str) -> None:
+def verify(codec: Codec[Any] | None, key_state: KeyState, path: str) -> None:
     """Check, before a handle is opened, that the caller can decode the queue's items.
 
     If `codec` is None, raise the same exceptions as `recorded`. If it is an `Aes` codec with the
     recorded name, raise KeyMismatch for a wrong or missing key. Other codecs are not checked here.
     """
-    name = record[1]
+    name = key_state[1]
     if codec is None:
         recorded(name, path)
     elif isinstance(codec, Aes) and codec.name == name:
-        codec.ring.verify(record, path)
+        codec.ring.verify(key_state, path)
 
 
 def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:

@@ -338,7 +338,8 @@ class QueueListener(logging.handlers.QueueListener):
         A full disk or queue always counts as an outage. Other errors can be ambiguous: OSError is
         raised both if a server is unreachable and if it rejects one record. To tell these apart,
         send a short test message to the failing handlers. If that fails too, it is an outage.
-        A file name can depend on the record, so a file error is also tested with a later record.
+        A handler may choose its file by the record's attributes, so after a file error, repeat the
+        test with the attributes of a later record.
         """
         if not any(map(_may_be_outage, errors)):
             return False

@@ -393,7 +393,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
 def _resuming_rollover(handler: Any, handle: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Return a function like `handle` that retries only the last step of a failed rollover.
 
-    A RotatingFileHandler would shift its backups again, and so delete one on each retry.
+    A RotatingFileHandler renumbers its backups and then renames the current file. Repeating the
+    whole rollover would delete the oldest backup on each retry.
     """
     shifted = False
 

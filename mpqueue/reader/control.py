@@ -25,7 +25,22 @@ STABLE_READS = 16
 
 
 class Member(NamedTuple):
-    """An entry of the member table. `alive` is true while the member holds its file lock."""
+    """An entry of the member table, which describes a handle in some process.
+
+    Attributes:
+        incarnation: A number that identifies the handle and is never reused.
+        pid: The process ID, in the process's own PID namespace.
+        start_time: The start time of the process in clock ticks since boot.
+        command: The command name of the process.
+        role: "consumer" if the member holds or last held the consumer role, or else "producer".
+        weak: Whether the member's file lock is held through a descriptor, not a memory mapping.
+        alive: Whether the member still holds that lock, which the kernel releases on exit.
+        joined_at: The time at which the member opened the queue, as Unix time in nanoseconds.
+        enqueued_items: The number of items that the member has put.
+        enqueued_bytes: The frame bytes of those items.
+        flushes: The number of flushes that the member performed.
+        full: The number of the member's puts that found the queue or the disk full.
+    """
 
     incarnation: int
     pid: int
@@ -48,8 +63,8 @@ class Control(NamedTuple):
         current: Whether the file is valid and was built for this queue since the last boot.
         reason: Why the file is not current, or an empty string.
         values: The header fields by name.
-        tail: The record that describes the end of the queue.
-        consumer: The record that describes the consumer's progress.
+        tail: The tail record, which describes the end of the queue.
+        consumer: The consumer record, which describes the consumer's progress.
         totals: The lifetime counters of resolved items.
         raw: The contents of the file.
     """

@@ -40,12 +40,28 @@ class Finding(NamedTuple):
 
 
 class Meta(NamedTuple):
-    """The newest valid slot of the meta file. Times are Unix time in nanoseconds.
+    """The newest valid slot of the meta file.
 
-    `encryption_keys` holds the ID and check value of each encryption key, oldest first.
-    `files_uuid` is shared by a queue and all its backups. A copied queue gets a new `uuid`, and
-    `previous_uuids` lists each earlier UUID with the last epoch in which it was used, oldest first.
-    `version` is the format version, and `window_items` is the size of the ack window.
+    Attributes:
+        number: The slot's serial number, which increases with every write.
+        uuid: The UUID in the IDs of new items. A backup gets a new one.
+        hash_seed: The seed of the checksums in the queue's other files.
+        created_at: The time at which the queue was created, as Unix time in nanoseconds.
+        epoch: A number that increases whenever the control file is rebuilt.
+        seq_high_water: An upper bound on the sequence numbers used so far.
+        generation_high_water: An upper bound on the segment generations used so far.
+        inode: The saved inode number of the meta file, which reveals that a queue was copied.
+        device: The device number that belongs to `inode`.
+        poison_errno: The errno of the failed flush that poisoned the queue, or 0.
+        poison_stage: What could not be flushed, such as "segment" or "cursor", or "".
+        sealed: Whether the queue is sealed.
+        options: The stored options by name.
+        encryption_keys: The ID and check value of each encryption key, oldest first.
+        dedup_mask: The masked secret with which an encrypted queue protects deduplication keys.
+        files_uuid: The UUID in the file headers, which a queue shares with all its backups.
+        previous_uuids: Each earlier `uuid` and the last epoch in which it was used, oldest first.
+        version: The version of the file format.
+        window_items: The number of sequence numbers that the ack window covers.
     """
 
     number: int
@@ -85,7 +101,36 @@ class Meta(NamedTuple):
 class Cursor(NamedTuple):
     """A valid slot of the cursor file, which persists the consumer's progress.
 
-    `attempts` maps sequence numbers to delivery counts. It is empty except in format 1.
+    A position is `generation << 27 | offset // 32`, where `offset` is a byte offset in the segment
+    with that generation. All counts except `held_items` cover the queue's lifetime.
+
+    Attributes:
+        number: The slot's serial number, which increases with every write.
+        window_start: The first sequence number in the ack window.
+        window_position: The position of that item's frame, or of the end of the data.
+        next_seq: The sequence number of the next put when the slot was written.
+        durable_position: The position before which all frames are known to be on disk.
+        epoch: The epoch in which the slot was written.
+        written_at: The time at which the slot was written, as Unix time in nanoseconds.
+        totals: The counters of resolved items by name, such as "acked_items" and "lost_items".
+        bitmap: The ack window, in which a set bit stands for a resolved item. Bit 0 belongs to
+            `window_start` rounded down to a multiple of 32.
+        attempts: The delivery counts by sequence number. It is empty except in format 1.
+        delivered_items: The number of deliveries.
+        redelivered_items: The number of deliveries that were not an item's first.
+        nacked_items: The number of nacks.
+        loss_events: The number of times that data was found to be corrupt or missing.
+        lost_segments: The number of segments that were missing or unusable.
+        full_items: The number of puts that found the queue or the disk full.
+        dropped_items: The number of items that on_full="drop" discarded.
+        expired_leases: The number of leases that expired.
+        dead_items: The number of items that were moved to the dead-letter queue.
+        moved_items: The number of items that were requeued or moved by compaction.
+        claimed_items: The number of frames that puts have allocated.
+        durable_items: The number of those frames that a completed flush covered.
+        held_items: The number of unresolved items below `window_start`.
+        committed_mark_number: The last committed mark number. An item whose mark has a higher
+            number is still held.
     """
 
     number: int

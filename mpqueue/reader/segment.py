@@ -31,7 +31,7 @@ class Roll(NamedTuple):
 
 
 class Watermark(NamedTuple):
-    """How far the queue was flushed according to a segment. All zeros if it has no record."""
+    """How far the queue was flushed according to a segment. All zeros if that is unknown."""
 
     position: int = 0
     items: int = 0

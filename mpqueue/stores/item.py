@@ -36,8 +36,8 @@ class Delivery:
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
-    read_token: object = None  # The latest result of `retries.record_read()` for the item.
-    key: bytes = b""  # The stored deduplication key, if `read_token` is set.
+    read_id: object = None  # The latest result of `retries.record_read()` for the item.
+    key: bytes = b""  # The stored deduplication key, if `read_id` is set.
     # The item is being committed, so lease expiry and rewind() must skip it.
     committing: bool = False
 
@@ -162,7 +162,7 @@ class StoreItem(Generic[T]):
             if self._entry.extension and not self._settled and (entering or not self._blocks):
                 delivery.key = extension.unpack(self._entry.extension).get(layout.EXT_KEY, b"")
                 if delivery.key:
-                    delivery.read_token = retries.record_read(self._consumer.queue.uuid, self.seq)
+                    delivery.read_id = retries.record_read(self._consumer.queue.uuid, self.seq)
         return self._entry
 
     def ack(self, durable: bool = False) -> None:

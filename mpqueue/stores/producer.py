@@ -290,19 +290,19 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
 
     def _is_retry(self, seqs: list[int]) -> bool:
         """Return whether one of `seqs` is the caller's current item."""
-        tokens = self._read_tokens()
-        return any(retries.is_current(tokens.get(seq)) for seq in seqs)
+        read_ids = self._read_ids()
+        return any(retries.is_current(read_ids.get(seq)) for seq in seqs)
 
-    def _read_tokens(self) -> dict[int, object]:
-        """Return the read tokens of the items in flight, by the seq that their keys refer to."""
-        tokens, consumer = {}, self._own_consumer()
+    def _read_ids(self) -> dict[int, object]:
+        """Map the seq of each key's original put to the read ID of the item in flight."""
+        read_ids, consumer = {}, self._own_consumer()
         for seq, delivery in () if consumer is None else consumer._in_flight.copy().items():
             first = self._dedup.seq_of(hash_of(delivery.key)) if delivery.key else None
             # The key of a requeued item refers to an earlier sequence number. A later one belongs
             # to another item that was put after the key was released.
             if first is not None and first <= seq:
-                tokens[first] = delivery.read_token
-        return tokens
+                read_ids[first] = delivery.read_id
+        return read_ids
 
     def _append_keyed(
         self,
@@ -340,10 +340,10 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             for at, seq in zip(retry, self._append_keyed(*some, time_left(deadline)), strict=True):
                 put.seqs[at] = seq
         duplicates = [at for at, seq in enumerate(put.seqs) if seq < put.first]
-        tokens = self._read_tokens() if duplicates else {}
-        for at in duplicates:  # This only warns. The caller raises once all items are put.
+        read_ids = self._read_ids() if duplicates else {}
+        for at in duplicates:  # Only warn here. The caller raises after the whole put.
             seq, delayed = put.seqs[at], layout.EXT_NOT_BEFORE in extension.unpack(bodies[at][1])
-            retries.check_duplicate(self.path, self.uuid, seq, delayed, tokens.get(seq))
+            retries.check_duplicate(self.path, self.uuid, seq, delayed, read_ids.get(seq))
         return put.seqs
 
     @defer_signals(lambda put, error: setattr(error, "accepted", put.count))

@@ -29,7 +29,7 @@ from mpqueue._model.options import to_native
 from mpqueue._model.stats import Stats
 from mpqueue._util.interrupts import Condition, defer_signals
 from mpqueue.codecs import Aes, Codec, registry
-from mpqueue.codecs.keys import KeyRecord
+from mpqueue.codecs.keys import KeyState
 from mpqueue.exceptions import (
     Closed,
     ConsumerBusy,
@@ -171,8 +171,8 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
     def _files_uuid(self) -> str:
         return self.uuid
 
-    def _keys(self) -> KeyRecord:
-        """Return the record of the queue's encryption keys. See `codecs.keys`."""
+    def _keys(self) -> KeyState:
+        """Return the state of the queue's encryption keys. See `codecs.keys`."""
         value = self.store.get(CIPHERS) or b""
         mask = self.store.get(entries.DEDUP_MASK) or bytes(32)
         return self.uuid, "", tuple(_CIPHER.iter_unpack(value)), mask

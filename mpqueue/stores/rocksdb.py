@@ -211,8 +211,8 @@ class RocksdbStore:
         needed = _WORKING_SPACE + 2 * sum(len(value) for _, value in ops if value is not None)
         if (spare := self._headroom.free_bytes() - needed) < 0:
             raise disk_full(self.path)
-        # Pause automatic compactions while they may not fit. After one has run out of space,
-        # RocksDB also refuses the compactions that would free space.
+        # Pause automatic compactions while the disk may lack the space for one. After one has run
+        # out of space, RocksDB also refuses the compactions that would free space.
         tables = "rocksdb.live-sst-files-size"
         pause = spare < _COMPACTION_MAX and spare < self._db.property_int_value(tables)
         if pause != self._compaction_paused:

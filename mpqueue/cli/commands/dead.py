@@ -123,7 +123,7 @@ def _print_selected(args: argparse.Namespace) -> int:
     code = exit_codes.EMPTY
     with inspect(args.path) as view:
         decryptor = key_file.reader(view, args.key_file)
-        marker = key_file.json_marker(view, decryptor)
+        encoding = key_file.encoding_fields(view, decryptor)
         dead = view.path / "dead"
         if not has_queue(dead):
             return selection.exit_code(code)
@@ -139,7 +139,7 @@ def _print_selected(args: argparse.Namespace) -> int:
             shown = dataclasses.replace(letter, body=body)
             if args.json:
                 fields = _as_json(shown) | {"checksum": checksum(body, shown.headers)}
-                print(json.dumps(fields | marker))
+                print(json.dumps(fields | encoding))
             else:
                 show(shown)
             code = exit_codes.OK if code == exit_codes.EMPTY else code

@@ -198,7 +198,7 @@ class _Importer:
         self._uuids = queues.uuids(queues.meta(queue.path))
         self._warned: set[str] = set()
         discarded = queue.stats().items_skipped
-        self._generation = f"/{discarded}" if discarded else ""
+        self._key_suffix = f"/{discarded}" if discarded else ""
         # The first due time and the number of copies of each recent line, by the line's hash.
         self._seen: dict[int, tuple[float | None, int]] = {}
 
@@ -208,10 +208,14 @@ class _Importer:
         The ID alone is not enough, because a queue that was restored to an earlier state reuses
         IDs. The key changes when this queue discards items, so that they can be imported again.
         """
-        return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._generation}".encode()
+        return f"{id}@{location}/{int(enqueued_at * 1000)}/{content}{self._key_suffix}".encode()
 
     def _distinguish(self, entry: framing.Entry) -> framing.Entry:
-        """Give a repeated line its own ID if it was edited or has a different due time."""
+        """Return the entry, with a new ID if it must not be deduplicated against an earlier line.
+
+        That applies if an earlier line has the same ID, body and headers, and this line either has
+        another due time or was edited after the export.
+        """
         line = hash((entry.id, entry.body, entry.headers and str(entry.headers)))
         due_at, copies = self._seen.get(line, (entry.due_at, 0))
         if not copies and len(self._seen) >= export_format.KEY_WINDOW:
@@ -415,7 +419,7 @@ class _Importer:
                     self._identity(
                         each.id, enqueued_at, checksum(self._plaintext(each.body), each.headers)
                     )
-                    for each in view.items(unacked_only=bool(self._generation))
+                    for each in view.items(unacked_only=bool(self._key_suffix))
                     if each.key
                     # Also compute each identity with an enqueue time of 0, to match input lines
                     # that lack the time.

@@ -138,7 +138,7 @@ def read_batches(
             If it is None, a JSON line with a deduplication key is rejected, because the key would
             be discarded.
         own: The UUIDs of the queues whose items are rejected if they arrive as JSON lines.
-        dead: Returns the UUIDs of their dead-letter queue, whose items are accepted.
+        dead: A function that returns the dead-letter queue's UUIDs. Its items are never rejected.
 
     Raises:
         UsageError: The input is malformed.

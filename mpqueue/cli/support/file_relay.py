@@ -118,7 +118,8 @@ def copy_in_background(pipe: int, descriptor: int, report: Callable[[str], None]
 def _refuse_partial_line(output: JobOutput) -> None:
     """Raise UsageError if `output` consists of lines and the file ends inside a line.
 
-    Only a job's output shows the format. A file in another format can end with any byte.
+    The file's format is unknown, so it is inferred from `output`. A binary file is not checked,
+    because it can end with any byte.
     """
     binary = re.search(rb"[\x00-\x08\xf8-\xff]", output.read(0, _CHUNK))
     if (

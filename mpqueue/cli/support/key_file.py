@@ -197,7 +197,7 @@ def codec_field(codec: str) -> dict[str, str]:
     return {} if name == "bytes" else {"body_codec": name}
 
 
-def json_marker(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
+def encoding_fields(view: Inspection, decryptor: Decryptor | None) -> dict[str, object]:
     """Return the fields that describe the encoding and encryption of a JSON line's body.
 
     `import` uses these fields to refuse ciphertext, and to avoid storing decrypted items in an

@@ -37,6 +37,7 @@ EXPORT = "export"
 """Any format of `export`."""
 
 JOB_FORMATS = {"lines": "job lines", "jsonl": "job lines", "null": "job null"}
+"""The format that `exec` announces for each text format that its command can print."""
 BINARY = "binary"
 """The format of the output of `exec` if it is not in JOB_FORMATS."""
 
@@ -80,7 +81,10 @@ def comes_from(descriptor: int, uuid: str) -> bool:
 
 
 def announce_stall(descriptor: int, uuid: str, progress: int) -> None:
-    """Announce that the queue `uuid` stays at this progress_of() value until the pipe is read."""
+    """Announce that no item of the queue `uuid` can be acked until the pipe is read.
+
+    The announcement applies only while the queue's progress_of() value equals `progress`.
+    """
     with contextlib.suppress(OSError):
         fcntl.lockf(descriptor, fcntl.LOCK_UN, _STALLS, _STALLS)
     _lock(descriptor, _STALLS + int(uuid[:12], 16) + progress)

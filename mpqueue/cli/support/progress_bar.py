@@ -32,11 +32,11 @@ def shown(enabled: bool = True) -> Iterator[None]:
     The bar appears once the block has run for one second, and is erased when the block ends.
     """
     bar = _Bar() if enabled and output.supports_ansi(sys.stderr) else None
-    token = progress.listener.set(None if bar is None else bar.update)
+    previous = progress.listener.set(None if bar is None else bar.update)
     try:
         yield
     finally:
-        progress.listener.reset(token)
+        progress.listener.reset(previous)
         output.show_status("")
 
 

@@ -70,7 +70,7 @@ class Interrupts:
     def finalize_status(cls) -> None:
         """Keep later signals from interrupting the subcommand or changing its exit status.
 
-        A subcommand calls this before it erases the record of a failure that its exit status
+        A subcommand calls this before it erases the evidence of a failure that its exit status
         reports. Its remaining work must be brief.
         """
         if (current := cls._current) is None:

@@ -165,7 +165,8 @@ class _Pipe:
         self._readable, self._writable = select.poll(), select.poll()
         self._readable.register(descriptor, select.POLLIN)
         self._writable.register(self._writing, select.POLLOUT)
-        # A pipe with unread data is always readable, so only an edge can signal another write.
+        # A pipe with unread data is always readable, so detect further writes with edge-triggered
+        # epoll.
         self._writes = stack.enter_context(select.epoll())
         self._writes.register(descriptor, select.EPOLLIN | select.EPOLLET)
 

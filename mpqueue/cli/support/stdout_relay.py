@@ -9,7 +9,8 @@ At first the kind of reader is unknown, so only the first job's output is writte
 reads it without having identified itself, it is an ordinary program.
 
 If `put` or `import` exits, it may have rejected any output that is still in the pipe. The output of
-a retry is therefore alone in the pipe, so that a second rejection identifies the job.
+a retried job is therefore never in the pipe with other output. If the reader exits again, that job
+is known to be the cause.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-/* entry.h - The consumer's in-memory record of one scanned item. */
+/* entry.h - The consumer's in-memory state of one scanned item. */
 #ifndef MPQ_ACK_ENTRY_H
 #define MPQ_ACK_ENTRY_H
 

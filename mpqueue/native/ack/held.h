@@ -10,7 +10,7 @@
  * become a hole. The values mean that no series, only the large ones, or all of them are holes. */
 enum mpq_holes { MPQ_HOLES_NONE, MPQ_HOLES_LARGE, MPQ_HOLES_ALL };
 
-struct mpq_held_segment { /* the record of a segment whose frames may have marks */
+struct mpq_held_segment { /* a segment record, kept for a segment whose frames may have marks */
     uint64_t generation;
     struct mpq_segment *mapping; /* a reference, or NULL if the file is missing or unusable */
     uint64_t first_seq; /* No entry of this segment has a lower seq. */
@@ -62,11 +62,11 @@ static inline uint64_t mpq_held_weight(const struct mpq_held_segment *segment)
 bool mpq_held_needs_trim(const struct mpq_consumer *consumer,
                          const struct mpq_held_segment *segment);
 
-/* Returns the record (struct mpq_held_segment) of segment `generation`, or NULL if it has none. The
+/* Returns the segment record for `generation`, or NULL if it has none. The
  * pointer is valid until a record is added or removed. */
 struct mpq_held_segment *mpq_held_segment(struct mpq_consumer *consumer, uint64_t generation);
 
-/* Returns the record of a segment, adding it if necessary, or NULL on error. `seq` becomes the new
+/* Returns a segment record, adding it if necessary, or NULL on error. `seq` becomes the new
  * record's first_seq, by which entries are looked up. It must be higher than every seq in earlier
  * segments, and no higher than any seq in later ones. */
 struct mpq_held_segment *mpq_held_segment_add(struct mpq_consumer *consumer, uint64_t generation,
@@ -89,8 +89,9 @@ struct mpq_segment *mpq_held_mapping(struct mpq_consumer *consumer,
 void mpq_held_dirty(struct mpq_consumer *consumer, struct mpq_held_segment *segment,
                     uint64_t position);
 
-/* Stores a mark in the frame at `position`, without syncing it. The segment must have a record.
- * Does nothing if the segment's file is missing or too short to contain the frame header. */
+/* Stores a mark in the frame at `position`, without syncing it. The segment must have a segment
+ * record. Does nothing if the segment's file is missing or too short to contain the frame
+ * header. */
 void mpq_held_write(struct mpq_consumer *consumer, uint64_t position, uint64_t mark);
 
 /* Writes a resolved mark with the next mark number (see held.c). The mark takes effect when the

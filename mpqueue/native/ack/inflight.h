@@ -3,7 +3,7 @@
  * Terms used in ack/, retry/ and consumer/:
  * - seq: an item's sequence number.
  * - scan: the consumer's single pass through the frames, in seq order.
- * - entry: the consumer's in-memory record of one scanned item.
+ * - entry: the consumer's in-memory state of one scanned item.
  * - ack window: a bitmap of the resolved items from the window start on, 32 items to a word.
  * - held item: an unresolved item below the window start. See held.c.
  * - mark: the state of a held or retried item, stored in its frame. See log/mark.h.

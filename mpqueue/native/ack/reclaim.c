@@ -184,7 +184,7 @@ static bool detach(struct mpq_consumer *consumer, uint64_t generation)
 {
     struct mpq_queue *queue = consumer->queue;
     mpq_mutex_lock(&consumer->mutex);
-    /* Only reclamation removes a record, so the mapping stays valid after the unlock. */
+    /* Only reclamation removes a segment record, so the mapping stays valid after the unlock. */
     struct mpq_segment *mapping = mpq_held_segment(consumer, generation)->mapping;
     mpq_mutex_unlock(&consumer->mutex);
     if (!mpq_roll_set_detached(queue, mapping))

@@ -59,7 +59,7 @@ static void visit_holes(const struct trim *trim,
     }
 }
 
-static void mark_hole(const struct trim *trim, uint64_t from, uint64_t to)
+static void write_hole_state(const struct trim *trim, uint64_t from, uint64_t to)
 {
     mpq_store(*mpq_frame_state((void *)(trim->mapping->base + from)), mpq_hole_encode(to - from));
 }
@@ -101,7 +101,7 @@ static uint64_t trim_segment(const struct trim *trim, const struct mpq_held_segm
     const bool holes = mpq_roll_set_trimmed(queue, trim->mapping, bytes) && intact;
     bool shared = holes && !is_private(trim);
     if (holes && !shared)
-        visit_holes(trim, mark_hole);
+        visit_holes(trim, write_hole_state);
     if (queue->io->msync(queue->io, trim->mapping->base, trim->mapping->bytes) != 0) {
         mpq_poison(queue, errno, MPQ_STAGE_SEGMENT);
     } else if (holes && !shared) {
@@ -145,7 +145,8 @@ void mpq_trim(struct mpq_consumer *consumer)
     uint64_t min_hole;
     while (mpq_load(queue->control->poison_errno) == 0 &&
            next_to_trim(consumer, &segment, &min_hole)) {
-        /* Only reclamation removes a record, so the mapping stays valid without the mutex. */
+        /* Only reclamation removes a segment record, so the mapping stays valid without the
+         * mutex. */
         const struct trim trim = {queue, segment.mapping,
                                   mpq_min64(consumer->slot_committed_mark_number[0],
                                             consumer->slot_committed_mark_number[1]),
@@ -159,9 +160,9 @@ void mpq_trim(struct mpq_consumer *consumer)
         if (bytes == 0)
             continue;
         mpq_mutex_lock(&consumer->mutex);
-        struct mpq_held_segment *record = mpq_held_segment(consumer, segment.generation);
-        record->trimmed_bytes = bytes;
-        record->holes = min_hole == MPQ_PAGE ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE;
+        struct mpq_held_segment *held = mpq_held_segment(consumer, segment.generation);
+        held->trimmed_bytes = bytes;
+        held->holes = min_hole == MPQ_PAGE ? MPQ_HOLES_ALL : MPQ_HOLES_LARGE;
         mpq_mutex_unlock(&consumer->mutex);
     }
 }

@@ -89,10 +89,10 @@ static enum step step_delayed(struct mpq_consumer *consumer, struct mpq_scan_res
     return STEP_CONTINUE;
 }
 
-/* Called when the frame at the read position already has a mark. Adds a record for its segment, and
+/* Called when the frame at the read position already has a mark. Adds a segment record, and
  * corrects the mark if necessary. After a crash, the mark and the ack window can disagree about
  * whether the item is resolved, and the window is right. The mark must be corrected now, because it
- * becomes the only record of the item's state once the window start passes the item. */
+ * becomes the only source of the item's state once the window start passes the item. */
 static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_result *out, bool acked,
                              struct mpq_error *error)
 {

@@ -5,9 +5,9 @@
  * A queue directory contains:
  *   meta       Identity and options: struct mpq_meta_slot at offsets 0 and 4096.
  *   control    Shared memory: struct mpq_control and its tables. Recovery can rebuild it.
- *   cursor     The durable record of acks: two slots of MPQ_CURSOR_SLOT_BYTES.
+ *   cursor     The durable copy of the acks: two slots of MPQ_CURSOR_SLOT_BYTES.
  *   segment-N  Headers, roll records and frames. N is the generation in 12 decimal digits.
- *   keys       Deduplication keys that are released or below the window start, if key_window.
+ *   keys       With key_window, released deduplication keys and those below the window start.
  *   forward    The forwarder's state, which Python writes. Its layout is not defined here.
  *   corrupt/   Copies of corrupt data, kept for inspection.
  *   dead/      The dead-letter queue, which has this same layout.
@@ -414,7 +414,7 @@ _Static_assert(sizeof(struct mpq_cursor_slot) == MPQ_CURSOR_HEADER, "cursor head
  * does not overwrite any key that was in use before the batch. */
 #define MPQ_DEDUP_SLOTS(window) ((uint64_t)(window) + MPQ_BATCH_MAX)
 
-/* The `keys` file is an array of MPQ_DEDUP_SLOTS records, each with its own checksum. An unused
+/* The `keys` file is an array of MPQ_DEDUP_SLOTS key records, each with its own checksum. An unused
  * record is all zeros. */
 struct mpq_dedup_record {
     uint64_t hash[2]; /* SipHash-2-4-128 of the key, keyed with hash seed and uuid */
@@ -423,14 +423,15 @@ struct mpq_dedup_record {
     uint64_t check;
 };
 _Static_assert(sizeof(struct mpq_dedup_record) == 32, "a record never spans two sectors");
-#define MPQ_DEDUP_SEQ_RELEASED (1ULL << 63) /* added to a record's seq if its key was released */
+#define MPQ_DEDUP_SEQ_RELEASED (1ULL << 63) /* set in the `seq` of a released key */
 
 /* A deduplication key in the control file. Keys are numbered from 1, in the order of their
  * items. */
 struct mpq_dedup_slot {
     _Atomic uint64_t hash[2];
     _Atomic uint64_t seq;
-    /* The position of the first frame of the put that added the key, or a value below. */
+    /* The position of the first frame of the put that added the key, or one of the MPQ_DEDUP_*
+     * constants that follow this struct. */
     _Atomic uint64_t position;
     _Atomic uint64_t previous; /* number of the next older key in the same bucket, or 0 */
 };

@@ -211,9 +211,9 @@ MPQ_CHECKED mpq_status mpq_meta_info_read(const char *path, const struct mpq_io 
 /* Rereads the meta file of an open queue. */
 MPQ_CHECKED mpq_status mpq_meta_info_get(struct mpq_queue *queue, struct mpq_meta_info *info,
                                          const struct mpq_call *call, struct mpq_error *error);
-/* Durably appends an encryption key's id and check value, dropping the oldest record if the list
- * is full. `newest` is the last record that the caller saw, or NULL if there was none. Returns
- * MPQ_STALE and changes nothing if another record has been added since. */
+/* Durably appends an encryption key's id and check value, dropping the oldest key if the list is
+ * full. `newest` is the last key that the caller saw, or NULL if there was none. Returns MPQ_STALE
+ * and changes nothing if another key has been added since. */
 MPQ_CHECKED mpq_status mpq_encryption_key_add(struct mpq_queue *queue,
                                               const struct mpq_encryption_key *newest,
                                               const struct mpq_encryption_key *key,
@@ -571,7 +571,8 @@ enum mpq_nack_cause {
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
 /* Call this after a nack. If the item will be dead-lettered without another delivery, this durably
- * releases the deduplication key in item->ext. A failure is left to that move. May block. */
+ * releases the deduplication key in item->ext. Errors are ignored, because dead-lettering releases
+ * the key again. May block. */
 void mpq_release_exhausted_key(struct mpq_consumer *consumer, uint64_t seq,
                                const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If

@@ -346,7 +346,7 @@ static mpq_status map_file(struct mpq_queue *queue, uint64_t generation, int fd,
         if (status != MPQ_OK)
             return status;
     }
-    /* A reused mapping remembers which pages were prefaulted. Discard that record if the kernel has
+    /* A reused mapping remembers which pages were prefaulted. Forget them if the kernel has
      * probably written the pages to disk, because the next store to such a page faults again. That
      * is likely if the file's previous generation was flushed or was part of a long backlog. */
     const bool dirty =

@@ -208,7 +208,8 @@ static mpq_status install_file(struct mpq_queue *queue, int fd, uint64_t generat
 
 /* Raises the high-water marks in meta, if necessary, to cover a new segment's generation and the
  * sequence numbers of its items. Call this only after the segment file exists, because recovery
- * takes the raised marks as proof that the file was created, and treats its absence as a loss. */
+ * takes the raised high-water marks as proof that the file was created, and treats its absence as a
+ * loss. */
 static mpq_status raise_high_water_marks(struct mpq_queue *queue, uint64_t generation,
                                          const struct mpq_call *call, struct mpq_error *error)
 {

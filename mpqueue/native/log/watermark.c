@@ -4,8 +4,8 @@
  * Above the watermark it may be a torn write, which invalidates its whole batch. Recovery therefore
  * needs a recent watermark even if no consumer has written the cursor.
  *
- * I1. A record is stored only after the flush that it describes has completed, so it is correct no
- *     matter when it reaches the disk.
+ * I1. A watermark record is stored only after the flush that it describes has completed, so it is
+ *     correct no matter when it reaches the disk.
  * I2. A flush does not sync its record. Kernel writeback or closing the handle makes it durable.
  * I3. A missing, stale or invalid record only means that less data is known to be flushed. */
 #include "log/watermark.h"
@@ -19,22 +19,22 @@
 
 static const uint32_t places[2] = {MPQ_SEGMENT_WATERMARK_A, MPQ_SEGMENT_WATERMARK_B};
 
-static uint64_t record_hash(const struct mpq_queue *queue, const struct mpq_watermark *record)
+static uint64_t watermark_hash(const struct mpq_queue *queue, const struct mpq_watermark *watermark)
 {
-    return mpq_xxh64(record, offsetof(struct mpq_watermark, hash), queue->hash_seed);
+    return mpq_xxh64(watermark, offsetof(struct mpq_watermark, hash), queue->hash_seed);
 }
 
 struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
                                         const struct mpq_segment *segment)
 {
-    struct mpq_watermark best = {0}, record;
+    struct mpq_watermark best = {0}, watermark;
     for (int i = 0; i < 2; i++) {
-        memcpy(&record, segment->base + places[i], sizeof record);
+        memcpy(&watermark, segment->base + places[i], sizeof watermark);
         /* A reused file still contains the record of its previous generation. */
-        if (record.hash == record_hash(queue, &record) &&
-            MPQ_POSITION_GEN(record.position) == segment->generation &&
-            record.position > best.position)
-            best = record;
+        if (watermark.hash == watermark_hash(queue, &watermark) &&
+            MPQ_POSITION_GEN(watermark.position) == segment->generation &&
+            watermark.position > best.position)
+            best = watermark;
     }
     return best;
 }
@@ -44,21 +44,21 @@ struct mpq_watermark mpq_watermark_read(const struct mpq_queue *queue,
 static struct mpq_watermark current(const struct mpq_queue *queue)
 {
     struct mpq_control *control = queue->control;
-    struct mpq_watermark record = {.position = atomic_load(&control->durable_position),
-                                   .items = atomic_load(&control->durable_items),
-                                   .epoch = control->epoch};
+    struct mpq_watermark watermark = {.position = atomic_load(&control->durable_position),
+                                      .items = atomic_load(&control->durable_items),
+                                      .epoch = control->epoch};
     struct mpq_tail_snapshot tail;
-    if (!mpq_tail_read_verified(control, &tail) || record.position > tail.position)
+    if (!mpq_tail_read_verified(control, &tail) || watermark.position > tail.position)
         return (struct mpq_watermark){0};
-    record.items = mpq_min64(record.items, tail.items);
-    record.hash = record_hash(queue, &record);
-    return record;
+    watermark.items = mpq_min64(watermark.items, tail.items);
+    watermark.hash = watermark_hash(queue, &watermark);
+    return watermark;
 }
 
-static void store(struct mpq_segment *segment, const struct mpq_watermark *record)
+static void store(struct mpq_segment *segment, const struct mpq_watermark *watermark)
 {
-    uint64_t words[sizeof *record / 8];
-    memcpy(words, record, sizeof words);
+    uint64_t words[sizeof *watermark / 8];
+    memcpy(words, watermark, sizeof words);
     for (int i = 0; i < 2; i++)
         for (size_t k = 0; k < sizeof words / sizeof *words; k++)
             atomic_store((_Atomic uint64_t *)(void *)(segment->base + places[i]) + k, words[k]);
@@ -66,9 +66,9 @@ static void store(struct mpq_segment *segment, const struct mpq_watermark *recor
 
 int mpq_watermark_write(struct mpq_queue *queue, bool sync)
 {
-    struct mpq_watermark record = current(queue);
-    const uint64_t generation = MPQ_POSITION_GEN(record.position);
-    if (MPQ_POSITION_OFF(record.position) < MPQ_SEGMENT_FIRST ||
+    struct mpq_watermark watermark = current(queue);
+    const uint64_t generation = MPQ_POSITION_GEN(watermark.position);
+    if (MPQ_POSITION_OFF(watermark.position) < MPQ_SEGMENT_FIRST ||
         generation < mpq_load(queue->control->oldest_generation))
         return 0;
     struct mpq_segment *segment = mpq_segment_acquire(queue, generation, NULL);
@@ -79,10 +79,10 @@ int mpq_watermark_write(struct mpq_queue *queue, bool sync)
      * changed. */
     uint64_t stored;
     do {
-        store(segment, &record);
-        stored = record.hash;
-        record = current(queue);
-    } while (record.hash != stored && MPQ_POSITION_GEN(record.position) == generation);
+        store(segment, &watermark);
+        stored = watermark.hash;
+        watermark = current(queue);
+    } while (watermark.hash != stored && MPQ_POSITION_GEN(watermark.position) == generation);
     const int failed =
         sync && queue->io->msync(queue->io, segment->base, MPQ_SEGMENT_FIRST) != 0 ? errno : 0;
     mpq_segment_release(segment);

@@ -19,8 +19,8 @@
  *     invalidates a gap's key before it resolves the gap.
  * I4. A lookup decides whether a put has finished by reading the put's first frame, because that
  *     frame is published last.
- * I5. Dead-lettering an item releases its key. A lookup stops at a released key, which keeps its
- *     place in the window. */
+ * I5. Dead-lettering an item releases its key. A released key still counts toward key_window, but a
+ *     lookup that finds it reports no duplicate and ignores older matches. */
 #include "producer/dedup.h"
 
 #include <stdlib.h>

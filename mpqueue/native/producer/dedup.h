@@ -29,8 +29,8 @@ mpq_status mpq_dedup_wait(struct mpq_queue *queue, struct mpq_dedup_batch *keyed
                           const struct mpq_call *call, struct mpq_error *error);
 
 /* Searches the newest `depth` keys, without a lock, for the newest one that has this hash and a seq
- * of at most `max_seq`. Returns its number and sets *position, or returns 0. The key may have been
- * released, but it is not invalid. */
+ * of at most `max_seq`. Returns its number and sets *position, or returns 0. The search includes
+ * released keys and skips invalidated ones. */
 uint64_t mpq_dedup_find(const struct mpq_queue *queue, const uint64_t hash[2], uint64_t max_seq,
                         uint64_t depth, uint64_t *position);
 

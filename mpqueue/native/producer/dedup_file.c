@@ -5,7 +5,7 @@
  *     key is durable in the file.
  * I2. Only the keys of items below the window start are written, and recovery ignores any others in
  *     the file. Otherwise a key could survive a power cut in which its item was lost.
- * I3. Each record has its own checksum. A corrupt record loses only its own key, so one
+ * I3. Each key record has its own checksum. A corrupt record loses only its own key, so one
  *     duplicate of that item may be accepted.
  * I4. As an exception to I2, a released key is written at once, with MPQ_DEDUP_SEQ_RELEASED.
  *     Recovery would otherwise restore the key from its item's frame. */
@@ -34,14 +34,14 @@ static uint64_t file_bytes(const struct mpq_queue *queue)
     return MPQ_DEDUP_SLOTS(queue->initial_options.key_window) * sizeof(struct mpq_dedup_record);
 }
 
-/* Returns how many of the newest keys the file is updated for. This includes the most recently
- * expired keys, which can return to the window if a power cut loses newer ones. */
+/* Returns the number of recent keys whose key records are kept up to date. This includes the most
+ * recently expired keys, which can return to the window if a power cut loses newer ones. */
 static uint64_t lookback_of(const struct mpq_queue *queue)
 {
     return queue->initial_options.key_window + MPQ_BATCH_MAX / 2;
 }
 
-/* Builds the file record for key `number`. Unless the key was released, the record is all zeros if
+/* Builds the key record for key `number`. Unless the key was released, the record is all zeros if
  * the key is invalid, has expired or is not below `saved_end`. */
 static void build_record(struct mpq_queue *queue, uint64_t number, uint64_t saved_end,
                          struct mpq_dedup_record *saved)

@@ -1,8 +1,8 @@
 /* rebuild_dedup.c - Rebuild the deduplication table from the `keys` file and the surviving frames.
  * producer/dedup_file.c describes how that file is written.
  *
- * I1. A key from the file is used only if its item is below the window start. A record of a
- *     released key is used for any item, and takes precedence over the item's frames.
+ * I1. A key from the file is used only if its item is below the window start. The exception is a
+ *     key that the file lists as released. It stays released even if a frame has it.
  * I2. A key from a frame is used only if the frame is published and its body is intact.
  * I3. The table receives the newest key_window keys, in sequence order.
  * I4. While `keys` is overwritten in place, its new contents are durable in a safety copy (see
@@ -25,8 +25,9 @@
 struct key_entry {
     uint64_t hash[2], seq;
     bool released;
-    /* The key was found only in the frame of an imported item. The ID of such an item does not show
-     * whether the frame is a copy, so the key may have been put with an earlier seq. */
+    /* The key was found only in the frame of an imported item. Such an item's ID comes from another
+     * queue, so it does not reveal whether the item was requeued here. If it was, the key belongs
+     * to an earlier seq, and restore_key() copies the state of that earlier entry. */
     bool imported;
 };
 

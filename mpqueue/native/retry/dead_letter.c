@@ -224,7 +224,8 @@ static mpq_status release_key(struct mpq_consumer *consumer, uint64_t seq,
                               const struct mpq_item_in *item, struct mpq_error *error)
 {
     size_t length;
-    /* Only a repeat of the same import uses such a key, and it must not add the item again. */
+    /* Keep a key that `mpqueue import` generated, so that repeating the import does not add the
+     * item again. */
     if (mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_IMPORT_KEY, &length) != NULL)
         return MPQ_OK;
     const uint8_t *key = mpq_extension_find(item->ext, item->ext_length, MPQ_EXT_KEY, &length);

@@ -13,7 +13,7 @@ from mpqueue._util.display import human_time
 
 # The size of each write in flush_us(), in bytes. It is small so that most writes go to an existing
 # page, as they do in a queue.
-_RECORD = 256
+_PROBE_BYTES = 256
 _PROBES = 200
 _PROBE_SECONDS = 0.5
 # A flush that takes fewer microseconds than this has probably not reached persistent storage.
@@ -32,11 +32,11 @@ def flush_us(directory: str) -> float:
     times: list[float] = []
     with tempfile.NamedTemporaryFile(prefix=".mpqueue-bench-", dir=directory) as file:
         fd = file.fileno()
-        os.posix_fallocate(fd, 0, _RECORD * _PROBES)
+        os.posix_fallocate(fd, 0, _PROBE_BYTES * _PROBES)
         os.fsync(fd)
         end = time.perf_counter() + _PROBE_SECONDS
         while len(times) < _PROBES and (start := time.perf_counter()) < end:
-            os.pwrite(fd, b"\1" * _RECORD, _RECORD * len(times))
+            os.pwrite(fd, b"\1" * _PROBE_BYTES, _PROBE_BYTES * len(times))
             os.fdatasync(fd)
             times.append(time.perf_counter() - start)
     return statistics.median(times) * 1e6

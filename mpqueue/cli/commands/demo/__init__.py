@@ -124,7 +124,7 @@ class Demo:
         with progress_bar.erased():
             while consumer.exitcode is None or not sealed:
                 wait([p.sentinel for p in (*producers, consumer) if p.exitcode is None], 0.05)
-                delivered = self._job.log.stat().st_size // workers.RECORD.size
+                delivered = self._job.log.stat().st_size // workers.LOG_ENTRY.size
                 self._show_progress(delivered)
                 # Kill one producer and the consumer when each has done a third of its work.
                 own = self._progress_files[VICTIM].read()[1]
@@ -173,8 +173,8 @@ class Demo:
         seqs: set[int] = set()
         delivered = repeated = twice = altered = 0
         data = self._job.log.read_bytes()
-        data = data[: len(data) - len(data) % workers.RECORD.size]
-        for seq, number, producer, intact in workers.RECORD.iter_unpack(data):
+        data = data[: len(data) - len(data) % workers.LOG_ENTRY.size]
+        for seq, number, producer, intact in workers.LOG_ENTRY.iter_unpack(data):
             delivered += 1
             if seq in seqs:
                 repeated += 1

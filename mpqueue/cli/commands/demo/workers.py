@@ -21,7 +21,7 @@ from typing import NamedTuple
 import mpqueue
 
 TAG = struct.Struct("<HI")  # Prefix of each body: producer index, line number.
-RECORD = struct.Struct("<QIHH")  # Log entry: sequence number, line number, producer, intact flag.
+LOG_ENTRY = struct.Struct("<QIHH")  # Sequence number, line number, producer, intact flag.
 _LEDGER = struct.Struct("<QQ")
 
 
@@ -108,21 +108,21 @@ def consume(job: Job, digests: list[array[int]], stop_at: int) -> None:
     """
     parent = os.getppid()
     log = os.open(job.log, os.O_WRONLY | os.O_APPEND)
-    written = os.fstat(log).st_size // RECORD.size
+    written = os.fstat(log).st_size // LOG_ENTRY.size
     with mpqueue.Queue(job.queue, create=False) as queue, queue.consumer(wait=30) as consumer:
         while os.getppid() == parent:
             try:
                 items = consumer.reserve_many(1000, timeout=1.0)
             except mpqueue.Sealed:
                 return
-            records = []
+            entries = []
             for item in items:
                 body = item.body
                 producer, number = TAG.unpack_from(body)
                 table = digests[producer] if producer < len(digests) else array("Q")
                 intact = number < len(table) and table[number] == digest(body[TAG.size :])
-                records.append(RECORD.pack(item.seq, number, producer, intact))
-            os.write(log, b"".join(records))
+                entries.append(LOG_ENTRY.pack(item.seq, number, producer, intact))
+            os.write(log, b"".join(entries))
             consumer.ack_many(items)
             written += len(items)
             if 0 <= stop_at <= written:

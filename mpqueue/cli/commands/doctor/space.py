@@ -14,7 +14,7 @@ from mpqueue.cli.support import output
 from mpqueue.reader import Inspection
 from mpqueue.reader.segment import list_segments, open_segment
 
-# Filesystems need some blocks for directories and for their own records.
+# Filesystems need some blocks for directories and for their own metadata.
 _OVERHEAD = 32 << 10
 
 

@@ -81,11 +81,11 @@ class Command(Child):
 
         `data` is the input for a single item, or a list with the input for each item of a batch.
         `watch_input` enables `ignored_input`, which costs a descriptor.
-        `secret` keeps the output in memory.
+        If `secret` is true, the output is never buffered on disk.
         """
         self.items = items
         self._reaper = reaper
-        self.token = environ[blocked_puts.VARIABLE]
+        self.job_address = environ[blocked_puts.VARIABLE]
         self.put_refused = False
         self.skipped_input = False
         """Whether the command left part of its batch unread. `finish` sets it."""

@@ -121,9 +121,9 @@ class Runner(Supervisor):
     def blocked_items(self) -> int:
         return sum(len(each.items) for each in self.busy()) + sum(map(len, self._batches))
 
-    def _refuses_put(self, token: bytes, progress: int) -> bool:
+    def _refuses_put(self, job_address: bytes, progress: int) -> bool:
         for command in self.busy():
-            if command.token == token:
+            if command.job_address == job_address:
                 command.blocked_at = progress
                 if self.must_refuse_put(self._args.jobs):
                     command.put_refused = True
@@ -193,7 +193,7 @@ class Runner(Supervisor):
         else:
             variables = {b"MPQUEUE_COUNT": b"%d" % len(items)}
         parts = self._input(bodies)
-        environ = {**self._environ, **variables, blocked_puts.VARIABLE: self._blocked.new_token()}
+        environ = {**self._environ, **variables, blocked_puts.VARIABLE: self._blocked.new_address()}
         self.deliveries.begin(items)
         try:
             command = Command(

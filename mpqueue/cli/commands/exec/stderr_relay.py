@@ -97,7 +97,7 @@ class StderrRelay:
             self._pending += chunk
 
     def close(self) -> None:
-        """Close all pipes. Those that background processes still use continue to be copied."""
+        """Close all pipes. If a background process still has one open, keep copying its output."""
         for pipe in list(self._pipes):
             (ended := poll()).register(pipe.reading, POLLHUP)
             if not ended.poll(0):
