@@ -1,4 +1,4 @@
-"""Reaching RLIMIT_NOFILE or RLIMIT_FSIZE makes the call fail without losing items.
+"""Reaching a resource limit makes the call fail without losing items.
 
 Child processes lower their own limits for the duration of each operation.
 """
@@ -77,6 +77,20 @@ assert os.listdir("/proc/self/fd") == before
         assert fingerprint(path) == before
     assert 2 < free_fds < 9
     assert drain(path) == [b"precious"] * 3
+
+
+def test_running_out_of_address_space_states_a_remedy(tmp_path: Path) -> None:
+    script = """
+mpqueue.Queue(args[0]).close()
+with open("/proc/self/statm") as file:
+    used = int(file.read().split()[0]) * resource.getpagesize()
+try:
+    with limit(resource.RLIMIT_AS, used + (12 << 20)):  # A segment needs 16 MiB.
+        mpqueue.Queue(args[0]).put(b"item")
+except MemoryError as error:
+    send(error)
+"""
+    assert "ulimit -v" in run(LIMITED + script, tmp_path / "spool")[0]
 
 
 def test_attached_process_without_descriptors_loses_nothing(tmp_path: Path) -> None:
