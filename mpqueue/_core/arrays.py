@@ -12,6 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpqueue import _native
 from mpqueue._core.reserved import ReservedArray
+from mpqueue._util.numpy_types import require_array
 from mpqueue.codecs.arrays import Numpy
 
 _ROWS_MAX = 2**32 - 1
@@ -27,16 +28,7 @@ def put(
 ) -> range | list[range]:
     """Implement Queue.put_array()."""
     _refuse_codec(queue, queue._encode)
-    if isinstance(array, numpy.ma.MaskedArray):
-        raise TypeError(
-            "put_array() needs a numpy array without a mask; replace the masked values with "
-            "filled(), or keep the mask as a field with toflex()"
-        )
-    if not isinstance(array, numpy.ndarray):
-        raise TypeError(
-            f"put_array() needs a numpy array without a mask, not {type(array).__name__}; convert "
-            "it with numpy.asarray()"
-        )
+    require_array(array, "put_array()")
     if array.dtype.hasobject:
         raise TypeError(f"dtype {array.dtype} contains Python objects, which have no raw bytes")
     if not array.ndim:

@@ -17,7 +17,6 @@ import contextlib
 import errno
 import os
 import random
-import select
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -26,6 +25,7 @@ from mpqueue._pool.capture import JobOutput
 from mpqueue._pool.monitor import Monitor, OutputRelay
 from mpqueue._pool.policy import ATTEMPTS, Policy
 from mpqueue._pool.summary import Summary
+from mpqueue._util.descriptors import peer_closed
 from mpqueue._util.display import human_time, item_name
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Corrupt, Full, MpqueueError, NoSpace, Sealed
@@ -229,7 +229,7 @@ class Deliveries:
         """
         # With a broken stdout, every job that prints fails. Stop the run without counting an
         # attempt, because the item is not the cause.
-        if not self._output.captures and _stdout_is_broken():
+        if not self._output.captures and peer_closed(1):
             self.release([item])
             self._stop(BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE), "stdout"))
             return
@@ -312,13 +312,6 @@ class Deliveries:
             self._monitor.report(str(error))
         except (MpqueueError, OSError) as error:
             self._stop(error)
-
-
-def _stdout_is_broken() -> bool:
-    """Return whether stdout has lost its reader."""
-    poller = select.poll()
-    poller.register(1, 0)
-    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
 
 
 def _retrying(delay: float) -> str:

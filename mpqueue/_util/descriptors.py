@@ -7,6 +7,7 @@ import errno
 import fcntl
 import itertools
 import os
+import select
 import weakref
 from collections.abc import Iterator
 
@@ -28,6 +29,13 @@ def closing(fd: int) -> Iterator[int]:
 def directory(path: os.PathLike[str], flags: int = 0) -> contextlib.AbstractContextManager[int]:
     """Open a directory for the duration of a `with` block."""
     return closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags))
+
+
+def peer_closed(fd: int) -> bool:
+    """Return whether the other end of a pipe or a socket has been closed."""
+    poller = select.poll()
+    poller.register(fd, 0)
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
 
 
 def reserve_standard_streams() -> None:

@@ -1,4 +1,4 @@
-"""Annotations for numpy values. They resolve to Any at run time, because numpy is slow to load."""
+"""Types of numpy values. The annotations are Any at run time, because numpy is slow to load."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -9,4 +9,18 @@ if TYPE_CHECKING:
 else:
     Array = DTypeLike = Any
 
-__all__ = ["Array", "DTypeLike"]
+__all__ = ["Array", "DTypeLike", "require_array"]
+
+
+def require_array(value: object, user: str) -> None:
+    """Raise a TypeError that names `user`, unless `value` is a numpy array without a mask."""
+    import numpy
+
+    if isinstance(value, numpy.ma.MaskedArray):
+        remedy = "replace the masked values with filled(), or keep the mask with toflex()"
+    elif not isinstance(value, numpy.ndarray):
+        remedy = "convert it with numpy.asarray()"
+    else:
+        return
+    kind = type(value).__name__
+    raise TypeError(f"{user} needs a numpy array without a mask, not {kind}; {remedy}")

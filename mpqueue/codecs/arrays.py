@@ -12,7 +12,7 @@ from functools import lru_cache
 from math import prod
 from typing import TYPE_CHECKING, Any
 
-from mpqueue._util.numpy_types import Array
+from mpqueue._util.numpy_types import Array, require_array
 from mpqueue.codecs.base import Base
 
 if TYPE_CHECKING:
@@ -61,16 +61,7 @@ class Numpy(Base):
                 exceed 10,000 bytes in total.
         """
         numpy = self._np
-        if isinstance(value, numpy.ma.MaskedArray):
-            raise TypeError(
-                "expected a numpy array without a mask; replace the masked values with filled(), "
-                "or keep the mask as a field with toflex()"
-            )
-        if not isinstance(value, numpy.ndarray):
-            raise TypeError(
-                f"expected a numpy array without a mask, not {type(value).__name__}; convert it "
-                "with numpy.asarray()"
-            )
+        require_array(value, "the codec")
         if self._dtype is not None and value.dtype != self._dtype:
             raise ValueError(
                 f"the array has dtype {value.dtype}, but this queue has {self._dtype}; use astype()"

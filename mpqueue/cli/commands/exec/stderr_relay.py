@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from select import PIPE_BUF, POLLHUP, POLLIN, POLLOUT, poll
+from select import PIPE_BUF, POLLIN, POLLOUT
 
+from mpqueue._util.descriptors import peer_closed
 from mpqueue.cli.support import output
 from mpqueue.cli.support.file_relay import copy_in_background
 
@@ -99,8 +100,7 @@ class StderrRelay:
     def close(self) -> None:
         """Close all pipes. If a background process still has one open, keep copying its output."""
         for pipe in list(self._pipes):
-            (ended := poll()).register(pipe.reading, POLLHUP)
-            if not ended.poll(0):
+            if not peer_closed(pipe.reading):
                 copy_in_background(pipe.reading, STDERR, output.report)
             self.close_pipe(pipe)
 
