@@ -147,12 +147,12 @@ class KeyRing(_Unpicklable):
 
 
 def register_keys(queue: Queue[object], ring: KeyRing) -> KeyState:
-    """Verify `ring` against an open queue, and durably key_state its current key if that is new.
+    """Verify `ring` against an open queue, and durably record its current key if that is new.
 
     If another process records a key concurrently, the verification is repeated.
 
     Returns:
-        The key key_state that `ring` was verified against.
+        The key state that `ring` was verified against.
     """
     while True:
         key_state = queue._keys()

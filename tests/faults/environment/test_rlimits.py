@@ -81,12 +81,12 @@ assert os.listdir("/proc/self/fd") == before
 
 def test_running_out_of_address_space_states_a_remedy(tmp_path: Path) -> None:
     script = """
-mpqueue.Queue(args[0]).close()
+queue, body = mpqueue.Queue(args[0]), bytes(16 << 20)
 with open("/proc/self/statm") as file:
     used = int(file.read().split()[0]) * resource.getpagesize()
 try:
-    with limit(resource.RLIMIT_AS, used + (12 << 20)):  # A segment needs 16 MiB.
-        mpqueue.Queue(args[0]).put(b"item")
+    with limit(resource.RLIMIT_AS, used + (4 << 20)):
+        queue.put(body)
 except MemoryError as error:
     send(error)
 """
