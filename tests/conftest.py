@@ -162,10 +162,3 @@ def run_python() -> RunPython:
         return done.stdout
 
     return runner
-
-
-@pytest.fixture(autouse=True)
-def _reset_job_environment() -> Iterator[None]:
-    """Remove the variable that `exec` and `work` set if a test runs them in this process."""
-    yield
-    os.environ.pop("MPQUEUE_DECRYPTED", None)

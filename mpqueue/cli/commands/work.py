@@ -96,8 +96,7 @@ def run(args: argparse.Namespace) -> int:
     """
     sys.path.insert(0, os.getcwd())
     supervision.break_unwritable_stdout()
-    key_file.protect_jobs(args)
-    with _open(args) as queue:
+    with key_file.protect_jobs(args), _open(args) as queue:
         return run_pool(queue, args.handler, args.initializer, args)
 
 

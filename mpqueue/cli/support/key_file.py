@@ -7,8 +7,9 @@ write the items of a "json+aes" queue as serialized JSON.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import mpqueue
@@ -53,10 +54,14 @@ def add_allow_plaintext(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def protect_jobs(args: argparse.Namespace) -> None:
+@contextlib.contextmanager
+def protect_jobs(args: argparse.Namespace) -> Iterator[None]:
     """Keep a `put` or `import` that a job runs from storing decrypted data as plaintext."""
-    if args.key_file and not args.allow_plaintext:
-        os.environ[_DECRYPTED] = "1"
+    with contextlib.ExitStack() as stack:
+        if args.key_file and not args.allow_plaintext and not os.environ.get(_DECRYPTED):
+            os.environ[_DECRYPTED] = "1"
+            stack.callback(os.environ.pop, _DECRYPTED, None)
+        yield
 
 
 def require_key_in_job(args: argparse.Namespace) -> None:

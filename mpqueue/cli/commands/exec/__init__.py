@@ -96,9 +96,9 @@ def run(args: argparse.Namespace) -> int:
     if shutil.which(args.command[0]) is None:
         raise exit_codes.UsageError(f"exec: {args.command[0]}: command not found or not executable")
     supervision.break_unwritable_stdout()
-    key_file.protect_jobs(args)
     monitor = RelayMonitor()
     with (
+        key_file.protect_jobs(args),
         contextlib.closing(monitor.relay),
         key_file.open_queue(args.path, args.key_file) as queue,
         ProcessReaper() as reaper,
