@@ -224,17 +224,23 @@ def has_written(connection: sqlite3.Connection) -> bool:
 def _is_uncommitted(
     connection: sqlite3.Connection, file: str, table: str, row_id: int, key: object
 ) -> bool:
-    """Return whether an outbox row is visible to this connection, but not to a new one."""
-    query = f"SELECT 1 FROM {table} WHERE id = ? AND hex(key) = ?", (row_id, text(key))
+    """Return whether an outbox row is visible to this connection, but not to a new one.
+
+    If the row is gone, check the preceding row, which a rollback to a savepoint may have left.
+    """
+    query = f"SELECT max(id) FROM {table} WHERE id <= ? AND (id < ? OR hex(key) = ?)"
+    arguments = row_id, row_id, text(key)
     try:
         if not connection.in_transaction:
             return False
         uri = f"{Path(file).as_uri()}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, timeout=0, uri=True)) as other:
+            [(committed,)] = other.execute(query, arguments)
             # A transaction that has only read may still see a row that the relay has deleted.
-            if other.execute(*query).fetchall() or not has_written(connection):
+            if committed == row_id or not has_written(connection):
                 return False
-        return bool(sqlite3.Cursor(connection).execute(*query).fetchall())
+        [(visible,)] = sqlite3.Cursor(connection).execute(query, arguments)
+        return (visible or 0) > (committed or 0)
     except sqlite3.Error:  # The connection is closed, or the database is locked exclusively.
         return False
 

@@ -38,6 +38,16 @@ def test_a_block_requires_the_commit(backend: Backend, consumer: Any) -> None:
     assert (len(consumer.queue), backend.count("mpqueue_outbox")) == (0, 1)
 
 
+def test_a_savepoint_does_not_hide_an_earlier_row(backend: Backend, consumer: Any) -> None:
+    box = Outbox(connection := backend.connect())
+    with pytest.raises(mpqueue.UnsettledItem, match="Outbox"), consumer.reserve(0):
+        box.add(b"result")
+        connection.execute("SAVEPOINT optional")
+        box.add(b"optional result")
+        connection.execute("ROLLBACK TO optional")
+    connection.rollback()
+
+
 def test_task_done_requires_the_commit(backend: Backend, open_queue: OpenQueue) -> None:
     q, box = open_queue(), Outbox(connection := backend.connect())
     q.put(b"job")
