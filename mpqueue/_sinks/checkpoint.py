@@ -25,7 +25,9 @@ class Checkpoint(NamedTuple):
     queue: str
     epoch: int
     seq: int
-    inode: int  # 0 if the file lacks lines and the caller has postponed its decision.
+    # The inode of the data file. It is 0 if lines are missing from that file and the operator has
+    # not yet chosen whether to write them again.
+    inode: int
     size: int
     tail: int  # A hash of the 64 bytes before `size`, which detects a reused inode.
     synced: bool

@@ -171,9 +171,9 @@ class RotatingFile:
 
     def _attach(self) -> None:
         """Open and lock the checkpoint file, restore the saved state and open the data file."""
-        self._mark = CheckpointFile(self.path, self._mode)
+        self._checkpoints = CheckpointFile(self.path, self._mode)
         try:
-            self._mark.lock()
+            self._checkpoints.lock()
             self._recover()
         except BaseException:
             self.close()
@@ -183,7 +183,7 @@ class RotatingFile:
         """Close the file and release its lock."""
         if self._file is not None:
             self._file.close()
-        self._mark.file.close()
+        self._checkpoints.file.close()
 
     @property
     def _fd(self) -> int:
@@ -200,13 +200,6 @@ class RotatingFile:
     def position(self) -> Position | None:
         """The position of the last entry, or None if no entry was written."""
         return self._position if self._position != (0, 0) else None
-
-    def contains(self, position: Position) -> bool:
-        """Return whether `position` is at or before that of the last entry written.
-
-        Such an item is assumed to be in this file or a rotated one, and the files are not searched.
-        """
-        return position <= self._position
 
     def refresh(self) -> None:
         """Pick up changes that another program has made to the file.
@@ -228,7 +221,7 @@ class RotatingFile:
     @property
     def stale(self) -> bool:
         """Whether another program has changed, replaced or deleted the checkpoint file (I6)."""
-        return not self._lost and self._mark.is_stale()
+        return not self._lost and self._checkpoints.is_stale()
 
     def was_deleted(self) -> bool:
         """Return whether the open file was deleted without being renamed first."""
@@ -245,13 +238,13 @@ class RotatingFile:
 
     @property
     def _lost(self) -> bool:
-        return self._mark.file.lost or (self._file is not None and self._file.lost)
+        return self._checkpoints.file.lost or (self._file is not None and self._file.lost)
 
     def write(self, entries: Iterable[tuple[Position, bytes]]) -> None:
         """Append entries in position order. The caller may ack their items on return.
 
         An entry is never split across files. After an OSError, the caller can retry the entries
-        for which `contains()` is false. If the file is `stale`, it must be opened again first.
+        that follow `position`. If the file is `stale`, it must be opened again first.
         """
         if self._lost:
             # The application closed these descriptors, typically by daemonizing, which released the
@@ -259,7 +252,7 @@ class RotatingFile:
             self.close()
             self._resuming = False
             self._attach()
-        self._mark.file.fileno()  # Raises if the file is closed.
+        self._checkpoints.file.fileno()  # Raises if the file is closed.
         self._require_checkpoint()
         if self._resuming:
             entries = self._resume(deque(entries))
@@ -519,7 +512,7 @@ class RotatingFile:
             # Save the open question first, because a later rotation would remove the evidence.
             self._saved, self._undecided = self._saved._replace(turn=self._turn + 1, inode=0), True
             self._require_checkpoint()
-            self._mark.write(self._saved, flush=self._synced)
+            self._checkpoints.write(self._saved, flush=self._synced)
             self._turn += 1
         if self._on_missing and self._on_missing(gap):
             self._position = (0, 0)
@@ -553,7 +546,7 @@ class RotatingFile:
             blank = os.pread(self._fd, 2, 0) in line_files.BLANK
             if self._is_current_file() or (blank and os.fstat(self._fd).st_nlink > 0):
                 return True
-        written = os.fstat(self._mark.file.fileno()).st_mtime_ns
+        written = os.fstat(self._checkpoints.file.fileno()).st_mtime_ns
         return line_files.has_empty_successor(self.path, written)
 
     def _is_current_file(self) -> bool:
@@ -680,7 +673,7 @@ class RotatingFile:
     # ---- The checkpoint file
 
     def _recover(self) -> None:
-        saved = self._mark.read(self._warn)
+        saved = self._checkpoints.read(self._warn)
         queue, position = (saved.queue, (saved.epoch, saved.seq)) if saved else ("", (0, 0))
         if self._choose_position is not None:
             self._position = self._choose_position(queue, position)
@@ -718,7 +711,7 @@ class RotatingFile:
     def _write_both_slots(self) -> None:
         self._write_checkpoint()
         self._write_checkpoint()
-        os.fdatasync(self._mark.file.fileno())
+        os.fdatasync(self._checkpoints.file.fileno())
 
     def _find_interrupted_batch(self, saved: Checkpoint) -> None:
         """Open the data file that `saved` describes, and check for an interrupted batch.
@@ -791,6 +784,6 @@ class RotatingFile:
             saved = self._audit.recorded_in(saved)
         self._end, self._saved = (saved.size, saved.tail), saved
         self._require_checkpoint()
-        self._mark.write(saved, flush=self._synced and not intent)
+        self._checkpoints.write(saved, flush=self._synced and not intent)
         if not intent:
             self._turn = saved.turn

@@ -136,7 +136,9 @@ class Reconciler:
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        self._share = (0, 0)  # The range of the ledger that the open sink is known to have had.
+        # The positions that were sent under the UUID and name with which the sink is now open. A
+        # loss that the sink reports concerns only this range. It is empty for a new destination.
+        self._sent_range = (0, 0)
         self._exact = True
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
@@ -455,7 +457,7 @@ class Reconciler:
             self._apply(overtaken)
         file.save(file.state)
         file.sync()
-        self.has_connected, self._share = True, (end_of(file.bases), _NO_END)
+        self.has_connected, self._sent_range = True, (end_of(file.bases), _NO_END)
 
     def verify(self) -> None:
         """Run the sink's checks, compare its offset with the ledger, and save the receipt.
@@ -515,8 +517,8 @@ class Reconciler:
             yield
         except SinkError as error:
             file, distrust = self._file, error._distrust
-            position = max(position_of(error._kept), self._share[0])
-            missing = self.ledger.count_missing(position) if position < self._share[1] else 0
+            position = max(position_of(error._kept), self._sent_range[0])
+            missing = self.ledger.count_missing(position) if position < self._sent_range[1] else 0
             if error._kept and missing > file.state.missing:
                 file.save(file.state._replace(missing=missing))
             if distrust is None:
@@ -553,7 +555,7 @@ class Reconciler:
         if queue._encode is not None:
             source = source._replace(decrypted_from=queue.options.codec)
         saved = self._file.state
-        self._share = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
+        self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
         descriptors.reserve_standard_streams()
         with self.limit():
             self._sink.close()

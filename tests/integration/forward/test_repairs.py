@@ -211,6 +211,7 @@ def test_a_record_that_keeps_failing_is_named(open_queue: OpenQueue) -> None:
 
 def test_a_rejection_does_not_show_decrypted_data(postgres: Any, open_queue: OpenQueue) -> None:
     q, warnings = open_queue(codec=aes(1)), []
+    Forwarder(q, open_sink(postgres.url, create=True)).run(once=True)
     q.put(b"SECRET")
     with postgres.client() as client:
         client.execute(

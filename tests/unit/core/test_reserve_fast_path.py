@@ -65,7 +65,8 @@ def _program(q: mpqueue.Queue, seed: int) -> Iterator[object]:
                 assert all(abs(item.enqueued_at - held[0].enqueued_at) < 1e4 for item in held)
                 if rng.random() < 0.3:
                     rng.shuffle(held)
-                if held and rng.random() < 0.2:
+                # After a second failure, the order of delivery would depend on the clock.
+                if held and rng.random() < 0.2 and held[-1].attempts == 1:
                     held.pop().nack()
                 kept = rng.choice((0, 0, 1, 3))
                 c.ack_many(held[kept:])

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from disk import Disk, SimulatedCrash
-from mpqueue._sinks import rotating_file
+from mpqueue._sinks import checkpoint, rotating_file
 from mpqueue._sinks.checkpoint import SLOT
 from mpqueue._sinks.rotating_file import RotatingFile
 from mpqueue._util import descriptors
@@ -60,7 +60,7 @@ def _write(disk: Disk, source: Source, rng: random.Random, **options: object) ->
             file.write(
                 (_position(number), _entry(number))
                 for number in batch
-                if not file.contains(_position(number))
+                if _position(number) > (file.position or (0, 0))
             )
             disk.step("ack", lambda _, acks: source.acked.extend(acks), (0, bytes(batch)))
 
@@ -97,8 +97,8 @@ def _crash_at_every_step(
                 place = tmp_path / f"{seed}-{mode}-{at}"
                 place.mkdir()
                 disk, source = Disk(place), Source()
-                monkeypatch.setattr(rotating_file, "os", disk)
-                monkeypatch.setattr(descriptors, "os", disk)
+                for module in rotating_file, checkpoint, descriptors:
+                    monkeypatch.setattr(module, "os", disk)
                 died = 0
                 for step in (at, rng.randint(1, 30)):
                     disk.arm(step, mode)
@@ -220,13 +220,13 @@ def test_writing_continues_after_external_rotation(
         (tmp_path / "other").rename(path)
     if not alive:
         file = _open(path)
-    assert file.contains((1, 1))
+    assert file.position == (1, 1)
     file.write([((1, 2), b"second\n")])
     file.close()
     foreign = b"foreign and longer than before\n" if action == "replaced" else b""
     assert path.read_bytes() == foreign + b"second\n"
     with _open(path) as again:
-        assert again.contains((1, 2)) and not again.contains((1, 3))
+        assert again.position == (1, 2)
     assert path.read_bytes() == foreign + b"second\n"
 
 
@@ -265,8 +265,8 @@ def test_offset_from_a_synced_run_does_not_truncate_a_later_unsynced_run(
 ) -> None:
     """The unsynced run's lines and acks may be durable even if its offsets are lost or torn."""
     disk = Disk(tmp_path)
-    monkeypatch.setattr(rotating_file, "os", disk)
-    monkeypatch.setattr(descriptors, "os", disk)
+    for module in rotating_file, checkpoint, descriptors:
+        monkeypatch.setattr(module, "os", disk)
     path = disk.directory / "out"
     with _open(path, synced=True) as file:
         file.write([((1, 1), b"first\n")])
@@ -293,7 +293,7 @@ def test_corrupt_offset_slot_falls_back_to_the_other_slot(tmp_path: Path) -> Non
     newest[SLOT * ((turn + 1) % 2) + 30] ^= 1
     mark.write_bytes(newest)
     with _open(path) as file:
-        assert file.contains((1, 1)) and not file.contains((1, 2))
+        assert file.position == (1, 1)
         file.write([((1, 2), b"second\n")])
     assert path.read_bytes() == b"first\nsecond\n"
 
@@ -336,7 +336,7 @@ def test_offsets_of_another_queue_are_ignored(tmp_path: Path) -> None:
         file.write([((1, 1), b"first\n")])
     messages: list[str] = []
     with RotatingFile(path, "other", synced=False, on_warning=messages.append) as file:
-        assert not file.contains((1, 1))
+        assert file.position is None
     assert len(messages) == 1 and "another queue" in messages[0]
 
 

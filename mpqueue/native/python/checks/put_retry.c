@@ -110,10 +110,10 @@ void retry_read_record(struct item_object *item, bool entering)
         function_import(&item->role->state->record_read, "mpqueue._core.retries", "record_read");
     const char *uuid = (const char *)mpq_uuid(item->role->handle->queue);
     const unsigned long long seq = item->seq;
-    PyObject *token =
+    PyObject *read_id =
         record ? PyObject_CallFunction(record, "y#K", uuid, (Py_ssize_t)16, seq) : NULL;
-    if (token)
-        field_replace(&item->read_token, token);
+    if (read_id)
+        field_replace(&item->read_id, read_id);
     else
         error_ignore();
 }
@@ -122,7 +122,7 @@ void retry_read_record(struct item_object *item, bool entering)
  * item has a new seq, but its deduplication key still refers to the seq in its ID. */
 static bool is_original(const struct item_object *item, uint64_t seq)
 {
-    if (item->settled || !item->read_token)
+    if (item->settled || !item->read_id)
         return false;
     if (item->seq == seq || item->origin_seq == seq)
         return true;
@@ -150,14 +150,14 @@ int retry_duplicate_check(const struct handle *handle, uint64_t seq, bool delaye
     const struct item_object *item = handle->items;
     while (item && !is_original(item, seq))
         item = item->next;
-    PyObject *token = Py_NewRef(item ? item->read_token : Py_None);
+    PyObject *read_id = Py_NewRef(item ? item->read_id : Py_None);
     const char *path = mpq_path(handle->queue), *uuid = (const char *)mpq_uuid(handle->queue);
     PyObject *refused =
         PyObject_CallMethod(module, "check_duplicate", "Ny#KiO", PyUnicode_DecodeFSDefault(path),
-                            uuid, (Py_ssize_t)16, (unsigned long long)seq, (int)delayed, token);
+                            uuid, (Py_ssize_t)16, (unsigned long long)seq, (int)delayed, read_id);
     const int result = !refused ? -1 : refused == Py_True ? refuse(path, others_put) : 0;
     Py_XDECREF(refused);
-    Py_DECREF(token);
+    Py_DECREF(read_id);
     Py_DECREF(module);
     return result;
 }

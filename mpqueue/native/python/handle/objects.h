@@ -89,7 +89,7 @@ struct item_object {
      * queue and `part` argument. mpqueue.inbox adds its markers for the same purpose. */
     PyObject *outputs;
     PyObject *headers; /* NULL until Item.headers is read */
-    PyObject *read_token; /* NULL, or the latest result of retries.record_read() for this item */
+    PyObject *read_id; /* NULL, or the latest result of retries.record_read() for this item */
     uint64_t seq, epoch, origin_seq, enqueued_at, token;
     uint32_t attempts;
     uint32_t blocks; /* the number of open `with` blocks; only the outermost one acks */

@@ -139,7 +139,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->attempts = item->attempts;
     self->settled = peeked;
     self->acked = self->ack_refused = 0;
-    self->ext = self->headers = self->on_drop = self->outputs = self->read_token = NULL;
+    self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.puts = puts_started};
@@ -181,7 +181,7 @@ static void item_dealloc(PyObject *object)
         item_dropped(self);
     Py_XDECREF(self->on_drop);
     Py_XDECREF(self->outputs);
-    Py_XDECREF(self->read_token);
+    Py_XDECREF(self->read_id);
     Py_XDECREF(self->body);
     Py_XDECREF(self->headers);
     Py_XDECREF(self->ext);
