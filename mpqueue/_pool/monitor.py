@@ -25,8 +25,6 @@ class OutputRelay:
 
     captures = False
     """Whether the supervisor must collect the stdout of each job."""
-    awaits_background = False
-    """Whether a command's job lasts until its background processes have closed stdout."""
 
     @property
     def pending(self) -> bool:
@@ -63,7 +61,7 @@ class OutputRelay:
         """Make the delivered output durable, or raise OSError."""
 
     def adopt(self, pipe: int) -> None:
-        """Deliver, if possible, what a background process still writes to a finished child's pipe.
+        """Deliver, if possible, what a background process still writes to an exited worker's pipe.
 
         The caller closes the descriptor.
         """

@@ -44,7 +44,6 @@ class StdoutRelay(OutputRelay):
     """Forwards the output of jobs, and delays their acks until it has been delivered."""
 
     captures = True
-    awaits_background = True
 
     def __init__(self, reader: stdout_pipe.Reader, report: Callable[[str], None]) -> None:
         self._reader = reader

@@ -47,15 +47,15 @@ def test_a_full_file_keeps_the_item_and_none_of_its_output(rig: Rig) -> None:
     assert (len(rig.q), rig.dead_letters()) == (1, [])
 
 
-def test_a_background_process_can_write_to_the_file_after_exec_exits(rig: Rig) -> None:
-    os.mkfifo(rig.where / "go")
-    rig.q.put(b"echo early; cat go &")
-    with (rig.where / "out").open("wb") as out:
-        rig.run("--", "sh", stdout=out, stderr=None)
-    (rig.where / "go").write_text("late\n")
-    while rig.lines("out") == ["early"]:
-        os.sched_yield()
-    assert rig.lines("out") == ["early", "late"]
+def test_an_item_is_kept_if_its_background_output_cannot_be_written(rig: Rig) -> None:
+    # The subshell writes only after the command has exited.
+    rig.q.put(b"(while grep -qv ') Z' /proc/$$/stat; do :; done; echo late) &")
+    with (rig.where / "out").open("a+b") as out:
+        os.unlink(out.name)
+        out.truncate((1 << 30) - 2)
+        os.write(out.fileno(), b"\n")
+        rig.run("--", "sh", code=74, stdout=out, preexec_fn=_limit_file_size)
+    assert len(rig.q) == 1
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,6 @@ class Command(Child):
         self.ignored_input = False
         """Whether the command is known not to have read its single item. `finish` sets it."""
         self._input: int | None = None
-        self._awaits_background = output.awaits_background
         self.exited_at = math.inf
         """The monotonic time since which only subprocesses can keep stdout open."""
         self.reported = False
@@ -143,13 +142,13 @@ class Command(Child):
     def has_exited(self) -> bool:
         """Return whether the process has exited, leaving it unreaped so its pid is not reused.
 
-        If the output goes to a pipe and the command succeeded, return False until the command's
+        If the output is captured and the command succeeded, return False until the command's
         subprocesses have closed stdout too. The output is incomplete until then.
         """
         status = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         if status is None:
             return False
-        if self.stdout is None or not self._awaits_background:
+        if self.stdout is None:
             return True
         if status.si_status or self.timed_out or self.canceled:
             return True

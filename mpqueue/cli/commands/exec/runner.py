@@ -294,8 +294,6 @@ class Runner(Supervisor):
             if outputs and isinstance(self.output, StdoutRelay):
                 self.output.announce(self._output_format(items[0], outputs[0]))
             self.deliveries.ack(items, outputs)
-            if command.stdout:
-                command.stdout.close(self.output.adopt)
             if command.ignored_input:
                 self._relay.report(
                     f"warning: {self._args.command[0]} succeeded without reading its item, which "
