@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 from typing_extensions import Buffer
 
+from mpqueue._native import body_of
 from mpqueue.codecs.base import Base
 
 # A JSON key that may have been converted from a number, a bool or None.
@@ -20,8 +21,8 @@ class Bytes(Base):
     name = "bytes"
 
     def encode(self, value: Buffer, /) -> Buffer:
-        """Return `value` unchanged. See `Codec.encode`."""
-        return value
+        """Return the bytes of `value`. See `Codec.encode`."""
+        return body_of(value)
 
     def decode(self, body: bytes, /) -> bytes:
         """Return `body` unchanged. See `Codec.decode`."""

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from conftest import OpenQueue, RunPython
+from mpqueue.codecs import Bytes
 
 RECORD = np.dtype([("time", "<u8"), ("place", "<u4"), ("values", "<f4", 13)])  # 64 bytes
 
@@ -397,7 +398,7 @@ def test_arrays_of_python_objects_are_rejected(q: mpqueue.Queue, dtype: Any) -> 
         with q.batch() as batch:
             batch.append(array)
 
-    for put in (q.put, lambda array: q.put_many([array]), in_a_batch):
+    for put in (q.put, lambda array: q.put_many([array]), in_a_batch, Bytes().encode):
         with pytest.raises(TypeError, match="contains Python objects"):
             put(np.zeros(2, dtype))
     assert len(q) == 0
