@@ -229,11 +229,10 @@ class StdlibMixin(Generic[T]):
         The ack is as durable as `Item.ack()`. With `auto_ack=True`, the call only affects join().
 
         This method is often called from a `finally` block or a future's done callback. If it finds
-        that the work has failed, it does not ack the item, but join() on this handle still treats
-        the item as finished. After an ordinary exception, the item is dead-lettered. After
-        SystemExit, KeyboardInterrupt or a cancellation, it stays in flight, and the next consumer
-        receives it again. This consumer receives it again if its lease expires, if the queue
-        becomes full, or once 32,768 such items have accumulated.
+        that the work has failed, it does not ack the item. After an ordinary exception, the item is
+        dead-lettered. After a cancellation, such as a timeout, it is nacked. If the program is
+        shutting down, the item is kept for the next consumer, and join() on this handle does not
+        wait for it. See "Acknowledgment rules" in the documentation for the details.
 
         Args:
             value: The object that get() returned. Its item is acked immediately. If it is omitted

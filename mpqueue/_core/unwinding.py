@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
 from threading import get_ident
-from types import CodeType, MethodType
+from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -63,6 +63,10 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     If no such exception is active, return the exception that the `forwarding` decorator saved, or
     else a cancellation of the current asyncio task, or else None.
     """
+    # An ExitStack catches the exception of one cleanup before it calls the next, and raises it
+    # again at the end.
+    if stack and (wrapper := _exit_stack_frame(stack)) and (error := wrapper.f_locals.get("exc")):
+        return Unwinding(type(error), get_ident(), vars(error))
     for error in (sys.exception(), stack.error if stack else None):
         if error is None:
             continue
@@ -74,50 +78,73 @@ def current(stack: Stack | None = None) -> Unwinding | None:
     return _forwarded.get() or _cancellation()
 
 
+def _exit_stack_frame(stack: Stack) -> FrameType | None:
+    """Return the frame from which an ExitStack or AsyncExitStack is running a callback, if any."""
+    for frame in stack.frames:
+        if frame.f_code.co_name == "_exit_wrapper":
+            return frame
+    return None
+
+
 def done_callback(stack: Stack) -> tuple[bool, Unwinding | None]:
     """Return whether the caller is a future's done callback, and how the future failed, if it did.
 
-    Any callback that an event loop runs outside a task is treated as a done callback.
+    The callbacks of an ExitStack and of gevent's `link()` count as done callbacks, as does any
+    callback that an event loop runs outside a task.
 
     The second result is None if the future succeeded. A cancellation, Ctrl-C or a broken executor
     is returned as an `interruption()`.
     """
+    # gevent runs a callback as the outermost function of a new greenlet.
+    if greenlet := getattr(sys.modules.get("gevent"), "Greenlet", None):
+        for source in _arguments(stack.frames[-1:]):
+            if isinstance(source, greenlet) and source.ready():
+                killed = isinstance(source.value, sys.modules["gevent"].GreenletExit)
+                return True, interruption() if killed else _failure(source.exception)
     for frame in stack.frames:
         if frame.f_code.co_qualname in _CALLBACK_RUNNERS:
             break
     else:  # An event loop runs callbacks outside any task.
         loop = running_loop()
         if loop is None or sys.modules["asyncio"].current_task(loop) is not None:
-            return False, None
-    for frame in takewhile(is_application, stack.frames):
-        names, rest, _, values = inspect.getargvalues(frame)
-        arguments: list[Any] = [*map(values.get, names), *values.get(rest or "", ())]
-        for future in arguments:
-            if hasattr(type(future), "add_done_callback") and future.done():
-                if future.cancelled():
-                    return True, interruption()
-                # Read the private attribute, because calling exception() would stop asyncio from
-                # logging an exception that the application never retrieved.
-                error = getattr(future, "_exception", None)
-                if error is not None and _is_interruption(error):
-                    return True, interruption()
-                if error is not None:
-                    return True, Unwinding(type(error), get_ident(), {})
+            return _exit_stack_frame(stack) is not None, None
+    for future in _arguments(takewhile(is_application, stack.frames)):
+        if hasattr(type(future), "add_done_callback") and future.done():
+            if future.cancelled():
+                return True, interruption()
+            # Read the private attribute, because calling exception() would stop asyncio from
+            # logging an exception that the application never retrieved.
+            if found := _failure(getattr(future, "_exception", None)):
+                return True, found
     return True, None
 
 
-def _is_interruption(error: BaseException) -> bool:
-    """Return whether a future failed because of Ctrl-C, an exit or the death of its executor."""
+def _arguments(frames: Iterable[FrameType]) -> Iterator[Any]:
+    for frame in frames:
+        names, rest, _, values = inspect.getargvalues(frame)
+        yield from map(values.get, names)
+        yield from values.get(rest or "") or ()
+
+
+def _failure(error: BaseException | None) -> Unwinding | None:
+    """Return an `Unwinding` for the exception of a future, or None if it has no exception."""
     from concurrent.futures import BrokenExecutor
 
-    return not isinstance(error, Exception) or isinstance(error, BrokenExecutor)
+    if error is None:
+        return None
+    if not isinstance(error, Exception) or isinstance(error, BrokenExecutor):
+        return interruption()
+    return Unwinding(type(error), get_ident(), {})
 
 
 def job_canceled() -> bool:
-    """Return whether the caller is handling an asyncio cancellation that is not a shutdown."""
+    """Return whether the caller is handling a cancellation or timeout that is not a shutdown."""
     error = sys.exception()
-    canceled = running_loop() and isinstance(error, sys.modules["asyncio"].CancelledError)
-    return bool(canceled) and not is_shutdown(error)
+    kinds = [("trio", "Cancelled"), ("gevent", "Timeout")]
+    if running_loop():
+        kinds.append(("asyncio", "CancelledError"))
+    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, name in kinds)
+    return isinstance(error, classes) and not is_shutdown(error)
 
 
 def interruption() -> Unwinding:

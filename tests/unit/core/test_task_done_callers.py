@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import BrokenExecutor, Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -434,3 +434,54 @@ def test_a_worker_task_is_not_affected_by_a_failing_task_that_waits_for_it(q: An
     with pytest.raises(KeyError):
         asyncio.run(main())
     assert left(q) == (0, 0)
+
+
+@pytest.mark.parametrize("finisher", [mpqueue.Queue.task_done, finish])
+def test_an_exit_stack_callback_sees_a_failed_cleanup(q: Any, finisher: Any) -> None:
+    for target in "/dev/null", "/dev/null", "/dev/full":
+        with suppress(OSError), ExitStack() as stack:
+            body = q.get()
+            stack.callback(finisher, q)
+            stack.enter_context(open(target, "wb")).write(body)
+    assert left(q) == (0, 1)
+
+
+def test_an_exit_stack_callback_can_finish_other_items_after_a_failed_cleanup(q: Any) -> None:
+    def drain() -> None:
+        while not q.empty():
+            q.get()
+            q.task_done()
+
+    with suppress(OSError), ExitStack() as stack:
+        stack.callback(drain)
+        stack.enter_context(open("/dev/full", "wb")).write(b"x")
+    assert left(q) == (0, 0)
+
+
+def test_a_greenlet_callback_acks_only_successful_work(q: Any) -> None:
+    gevent = pytest.importorskip("gevent")
+    for work in int, lambda: 1 / 0, lambda: gevent.getcurrent().kill():
+        q.get()
+        gevent.spawn(work).link(lambda greenlet: q.task_done())
+        gevent.wait()
+    gevent.get_hub().destroy(destroy_loop=True)
+    assert left(q) == (1, 1)
+
+
+def test_a_gevent_timeout_causes_a_retry(q: Any) -> None:
+    gevent = pytest.importorskip("gevent")
+    with suppress(gevent.Timeout), next_job(q):
+        raise gevent.Timeout
+    with next_job(q) as job:
+        assert job == b"a"
+
+
+def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
+    async def time_out() -> None:
+        with trio.move_on_after(0), next_job(q):
+            await trio.sleep_forever()
+
+    trio = pytest.importorskip("trio")
+    trio.run(time_out)
+    with next_job(q) as job:
+        assert job == b"a"
