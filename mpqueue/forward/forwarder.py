@@ -13,6 +13,8 @@ I3  Records are sent in offset order, so a sink that has stored a record has als
     queue and gets a new offset. See `mpqueue._sinks.offsets` for the case of a full queue.
 I4  `Sink.last_offset()` runs all of the sink's checks. It is called on every connection, at regular
     intervals, and before a run ends successfully.
+I5  Only a running forwarder can repair a failover. Before a run ends successfully, it therefore
+    waits for the broker's replicas, and warns if one of them may lack records.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ from mpqueue.forward.sink import (
     RecordRefused,
     Sink,
     SinkChanged,
+    SinkError,
     SinkLost,
     SinkUnavailable,
 )
@@ -51,6 +54,9 @@ from mpqueue.forward.sink import (
 _IDLE_CHECK_S = 5.0
 _BUSY_CHECK_S = 1.0
 _BUSY_CHECK_SHARE = 0.05  # The largest share of the time that checks may take from sending.
+_REPLICA_WAIT_S = 1.5  # A Redis replica reports its progress once a second.
+
+_Limit = Callable[[], AbstractContextManager[object]]
 
 
 class Forwarder:
@@ -115,6 +121,7 @@ class Forwarder:
     earlier events that no forwarder has reported."""
 
     _verified = False  # Whether the last run() ended with a successful check of the sink.
+    _lag = ""  # The reason why a replica may lack records, if check() found one.
     _restored = False  # Whether check() found that the next run must decide to trust a backup.
     # The exceptions after which the caller of run() still reports `lost` to the user. SinkLost is
     # always treated as one of them. After any other exception, the count stays in the state file,
@@ -239,6 +246,7 @@ class Forwarder:
                 try:
                     with closing(self._sink):
                         self._forward(feed, file, once, interval)
+                        self._report_replication_lag()
                     self._verified = True
                 except self._reported_after:
                     if self._connected:
@@ -297,7 +305,7 @@ class Forwarder:
             with closing(StateFile(self._queue)) as file:
                 found, self.missing = self._reconciler(file).check()
                 self.lost = self._reported_lost + file.state.unreported
-            self._restored = found.restored
+            self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid
             return found.last or (offset_of(found.position) if inherited else None)
 
@@ -310,11 +318,29 @@ class Forwarder:
         try:
             with closing(self._sink):
                 reconciler.confirm_interrupted(reconciler.check()[0])
+                self._report_replication_lag(reconciler.limit)
             self._verified = True
         except (SinkUnavailable, LoginFailed) as error:
             if isinstance(error, SinkChanged):
                 reconciler.save_missing(position_of(error._kept))
             self._warn(f"{self._sink.name}: the final check failed: {error}")
+
+    def _await_replicas(self, limit: _Limit) -> str:
+        """Wait for the replicas to catch up. Return "", or the reason why one may be behind."""
+        if not hasattr(self._sink, "_await_replicas"):
+            return ""
+        try:
+            with limit():
+                return str(self._sink._await_replicas(_REPLICA_WAIT_S))
+        except SinkError as error:
+            return f"the replicas could not be checked ({error})"
+
+    def _report_replication_lag(self, limit: _Limit = nullcontext) -> None:
+        if (self.sent or self.resent or self.skipped) and (lag := self._await_replicas(limit)):
+            self._warn(
+                f"{self._sink.name}: the newest items may not survive a failover, because {lag}; "
+                "after a failover, run the forwarder again before the queue's retain period ends"
+            )
 
     def _open_state(self) -> StateFile:
         return StateFile(self._queue)

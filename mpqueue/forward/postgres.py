@@ -58,8 +58,16 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue.forward.postgres_copy import Copy
-from mpqueue.forward.postgres_hosts import Hosts, Server, connect, find_rollback_risk, identify
-from mpqueue.forward.postgres_receipt import after_write, renew
+from mpqueue.forward.postgres_hosts import (
+    Hosts,
+    Server,
+    await_standbys,
+    connect,
+    find_rollback_risk,
+    identify,
+    read_timeline,
+)
+from mpqueue.forward.postgres_receipt import after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     LoginFailed,
@@ -289,7 +297,7 @@ class PostgresTables:
             self._queue = self._claim(source)
             self._check_access()
             self._server, self._unverified = identify(self._session), []
-            self._rollback_risk = find_rollback_risk(self._session)
+            self._rollback_risk = find_rollback_risk(self._session, self._hosts.several)
             if not self._server.cluster:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
@@ -363,7 +371,15 @@ class PostgresTables:
             v if isinstance(v, bytes) else v.encode() for v in found
         )
         identity += self._server.cluster.encode()
-        self.receipt, replaced = renew(self.receipt, identity, listing, last[1], oldest is None)
+        timeline, empty = read_timeline(self._session), oldest is None
+        receipt, replaced = renew(self.receipt, identity, listing, last[1], empty, timeline)
+        if is_former_primary(self.receipt, receipt) and not self._acked():
+            raise SinkUnavailable(
+                f"{self._server.address} is on an earlier timeline than the server that was used "
+                "last, so it may be a former primary whose rows will be discarded. Start the "
+                "promoted server and stop this one. To keep this one instead, pass --acked resend"
+            )
+        self.receipt = receipt
         return replaced
 
     @property
@@ -465,6 +481,12 @@ class PostgresTables:
             self._watchdog.close()
             self._session.close()
             self._session = None
+
+    def _await_replicas(self, seconds: float) -> str:
+        if not self._rollback_risk:
+            return ""
+        with self._errors(), self._watchdog.limit(self._options.timeout_s + seconds):
+            return await_standbys(self._session, seconds)
 
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
         """Return the reason for which the table rejects each record, or None if it does not.

@@ -1,4 +1,4 @@
-"""Detect that two of the PostgreSQL servers in a URL act as the primary of one cluster.
+"""Check the replication of a PostgreSQL cluster, and detect that it has two primaries.
 
 A former primary that was not stopped, or that has restarted, accepts writes that are discarded when
 it rejoins. A higher timeline does not show which server will be kept, because a standby can be
@@ -8,12 +8,15 @@ promoted by mistake. The sink therefore waits until only one of them accepts wri
 from __future__ import annotations
 
 import math
+import os
+import time
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import make_conninfo
 
+from mpqueue._util.plural import count
 from mpqueue.forward.background import Peers
 from mpqueue.forward.sink import SinkChanged
 from mpqueue.forward.watchdog import Watchdog
@@ -27,20 +30,50 @@ class Server(NamedTuple):
     started: object
 
 
-def find_rollback_risk(session: Any) -> str:
+def find_rollback_risk(session: Any, several_hosts: bool) -> str:
     """Describe the event in which the server can lose its newest commits, or return ""."""
-    options = session.pgconn.info
     try:
         found = session.execute(
             "SELECT 1 WHERE (current_setting('synchronous_standby_names') = '' "
             "OR current_setting('synchronous_commit') IN ('local', 'off')) "
             "AND (EXISTS (SELECT FROM pg_stat_replication) "
             "OR EXISTS (SELECT FROM pg_replication_slots) OR %s)",
-            [any(each.keyword == b"host" and b"," in (each.val or b"") for each in options)],
+            [several_hosts],
         )
     except (psycopg.ProgrammingError, psycopg.NotSupportedError):
         return "a failover, because the replication status cannot be read"
     return "a failover, because replication is asynchronous" if found.rowcount else ""
+
+
+def await_standbys(session: Any, seconds: float) -> str:
+    """Wait for the standbys to catch up. Return "", or the reason why one may be behind."""
+    deadline = time.monotonic() + seconds
+    (target,) = session.execute("SELECT pg_current_wal_flush_lsn() - '0/0'").fetchone()
+    while True:
+        connected, visible, current = session.execute(
+            "SELECT count(*), count(state), count(*) FILTER (WHERE flush_lsn - '0/0' >= %s) "
+            "FROM pg_stat_replication WHERE NOT EXISTS "
+            "(SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')",
+            [target],
+        ).fetchone()
+        if not connected:
+            return "no standby is connected"
+        if not visible:
+            return "this user needs the role pg_monitor to check the standbys"
+        if current == connected:
+            return ""
+        if time.monotonic() >= deadline:
+            return f"{count(connected - current, 'standby')} did not confirm them"
+        time.sleep(0.002)
+
+
+def read_timeline(session: Any) -> int:
+    """Return the server's timeline, which every promotion increases, or 0 if it is unknown."""
+    unavailable = psycopg.errors.ObjectNotInPrerequisiteState
+    with suppress(psycopg.ProgrammingError, psycopg.NotSupportedError, unavailable):
+        (name,) = session.execute("SELECT pg_walfile_name(pg_current_wal_lsn())").fetchone()
+        return int(name[:8], 16)
+    return 0
 
 
 def identify(session: Any) -> Server:
@@ -61,16 +94,26 @@ def connect(url: str, timeout_s: float, **settings: Any) -> Any:
     )
 
 
+def _effective_options(url: str) -> dict[str, str]:
+    """Return the URL's options, with the defaults from the service file and the environment."""
+    # libpq applies the defaults when it connects. The invalid value makes it stop right after that.
+    trial = psycopg.pq.PGconn.connect_start(make_conninfo(url, sslmode="invalid").encode())
+    try:
+        return {each.keyword.decode(): os.fsdecode(each.val) for each in trial.info if each.val}
+    finally:
+        trial.finish()
+
+
 def _address(host: dict[str, str]) -> str:
     return f"{host.get('host') or host.get('hostaddr')}:{host.get('port') or 5432}"
 
 
 class Hosts:
-    """The servers that a URL lists. A single server is never probed."""
+    """The servers that a URL or its defaults list. A single server is never probed."""
 
     def __init__(self, url: str, timeout_s: float) -> None:
         self._url, self._timeout_s = url, timeout_s
-        given = conninfo_to_dict(url)
+        given = _effective_options(url)
         keys = given.keys() & {"host", "hostaddr", "port"}
         lists = {key: str(given[key]).split(",") for key in keys}
         listed = max(map(len, lists.values()), default=0)
@@ -80,6 +123,7 @@ class Hosts:
             {key: values[number % len(values)] for key, values in lists.items()}
             for number in range(listed if valid else 0)  # The client reports an invalid list.
         ]
+        self.several = valid
         self._peers = Peers(self._probe, timeout_s)
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 

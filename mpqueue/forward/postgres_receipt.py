@@ -20,23 +20,26 @@ class Receipt(NamedTuple):
     """A nonzero 32-bit hash that identifies mpq_message and its file."""
     drained: int = 0
     """The sequence number of the sink offset if the queue had no rows left, or else 0."""
+    timeline: int = 0
+    """The server's timeline, at most 65,535, or 0 if it is unknown."""
     partitions: int = 0
     """A summary of the partitions. See `postgres_partitions`."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
-        return self.table | self.drained << 32 | self.partitions << 96
+        return self.table | self.drained << 32 | self.timeline << 80 | self.partitions << 96
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
         """Return the fields of a receipt or of its bitwise complement."""
         rest, table = divmod(max(receipt, ~receipt), 1 << 32)
-        partitions, drained = divmod(rest, 1 << 64)
-        return cls(table, drained, partitions)
+        rest, drained = divmod(rest, 1 << 48)
+        partitions, timeline = divmod(rest, 1 << 16)
+        return cls(table, drained, timeline, partitions)
 
 
 def renew(
-    previous: int, identity: bytes, listing: bytes, seq: int, empty: bool
+    previous: int, identity: bytes, listing: bytes, seq: int, empty: bool, timeline: int = 0
 ) -> tuple[int, bool]:
     """Return a new receipt, and whether unread rows may have been lost since the previous one.
 
@@ -48,8 +51,14 @@ def renew(
         saved = Receipt(table)
     drained = previous > 0 and saved.drained == seq and not has_dropped_rows(saved.partitions)
     partitions, replaced = compare_partitions(saved.partitions, listing, drained)
-    receipt = Receipt(table, max(0, seq) if empty else 0, partitions)
+    receipt = Receipt(table, max(0, seq) if empty else 0, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)
+
+
+def is_former_primary(previous: int, receipt: int) -> bool:
+    """Return whether `receipt` describes the same table as `previous` on an earlier timeline."""
+    before, now = Receipt.unpack(previous), Receipt.unpack(receipt)
+    return now.table == before.table and 0 < now.timeline < before.timeline
 
 
 def after_write(receipt: int) -> int:

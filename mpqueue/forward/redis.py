@@ -27,7 +27,7 @@ from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis_receipt import Receipt, Sent, count_certain
+from mpqueue.forward.redis_receipt import DELETED_MODULUS, Receipt, Sent, count_certain
 from mpqueue.forward.sink import (
     RecordRefused,
     SinkChanged,
@@ -44,10 +44,18 @@ _PENDING_MAX = 10_000  # The number of pending entries that are counted for each
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
 _STRING = b"$%d\r\n%b\r\n"  # A bulk string in the Redis protocol.
 _ENTRY = 3 * _STRING
+_RECOVERY = (
+    "To resend the acked items, RENAME the stream and run the forwarder again. To continue without "
+    "them, pass --acked skip"
+)
 
 _ADD = """
 local last = '0-0'
-if redis.call('EXISTS', KEYS[1]) == 1 then
+-- XINFO is the last resort, because it copies the first entry, which can be large.
+local newest = redis.pcall('XREVRANGE', KEYS[1], '+', ARGV[1], 'COUNT', 1)[1]
+if newest then
+    last = newest[1]
+elseif redis.call('EXISTS', KEYS[1]) == 1 then
     local facts = redis.call('XINFO', 'STREAM', KEYS[1])
     for i = 1, #facts, 2 do
         if facts[i] == 'last-generated-id' then last = facts[i + 1] end
@@ -170,6 +178,28 @@ class RedisStream:
             self._client.connection_pool.disconnect()
             self._client = None
 
+    def _await_replicas(self, seconds: float) -> str:
+        """Wait for the replicas to catch up. Return "", or the reason why one may be behind."""
+        if "failover" not in self._rollback_risk:
+            return ""
+        deadline = time.monotonic() + seconds
+        try:
+            info = self._client.info("replication")
+            target, connected = info.get("master_repl_offset", 0), info.get("connected_slaves", 0)
+            expected = max(connected, self._primary.replicas, info.get("repl_backlog_active", 0))
+            with _if_permitted():  # Otherwise replicas report their offsets only once a second.
+                self._client.wait(connected, 20)
+            while True:
+                links = filter(_is_link, self._client.info("replication").values())
+                current = sum(link["offset"] >= target for link in links)
+                if current >= connected or time.monotonic() >= deadline:
+                    break
+                time.sleep(0.005)
+        except FAILURES as error:
+            raise sink_error(error, reached=True) from None
+        behind = expected - current
+        return f"{count(behind, 'replica')} did not confirm them" if behind > 0 else ""
+
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
         return list(map(self._exceeded_limit, batch))
 
@@ -207,39 +237,37 @@ class RedisStream:
         if "entries-added" not in stream:
             self.unverified.append("whether entries were deleted, which requires Redis 7")
         before = self._receipt
-        now = Receipt(seq, stream.get("entries-added", 0), max(_removed_until(stream)))
-        if omitted := before.count_omitted(now, self._sent):
-            self._require_skip(
+        trimmed, deleted = _removed_until(stream)
+        now = Receipt(seq, stream.get("entries-added", 0), trimmed, deleted % DELETED_MODULUS)
+        # "resend" cannot apply, because Redis accepts no id below the last one.
+        if (omitted := before.count_omitted(now, self._sent)) and self._acked() != "skip":
+            raise SinkRefused(
                 f"{self._key} is a copy or another stream, and has never had at least "
-                f"{count(omitted, 'acked item')}"
+                f"{count(omitted, 'acked item')}. {_RECOVERY}"
             )
         # A rollback may have restored a stream that was renamed in order to repair it.
-        known = 0 if now.seq < before.seq or now.removed < before.removed else before.removed
-        if now.removed > known and (unread := self._count_removed_unread(stream, known)):
-            self._require_skip(
-                f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
-                "read and acknowledged by any consumer group. To prevent this, use XTRIM MINID "
-                "with the oldest pending or unread id, and destroy unused groups; to permit it, "
-                "pass --allow-weak"
-            )
+        known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
+        intact = stream.get("entries-added") == stream["length"]
+        changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
+        if not (intact or self._options.allow_weak):
+            unread = self._count_removed_unread(stream, known) if changed else 0
+            if (unread or before.undecided) and self._acked() != "skip":
+                error = SinkRefused(
+                    f"at least {count(unread or 1, 'item', 'were')} removed from {self._key} "
+                    "without being read and acknowledged by any consumer group, or a group was "
+                    f"reset. {_RECOVERY}. In the future, trim with XTRIM MINID or pass --allow-weak"
+                )
+                error._distrust = before.set_undecided_in  # The next read erases the evidence.
+                raise error
         self._receipt = now
 
-    def _require_skip(self, problem: str) -> None:
-        # "resend" cannot apply, because Redis accepts no id below the last one.
-        if self._acked() != "skip":
-            raise SinkRefused(
-                f"{problem}. To resend the acked items, RENAME the stream and run the forwarder "
-                "again. To continue without them, pass --acked skip"
-            )
-
-    def _count_removed_unread(self, stream: dict[str, Any], known: int) -> int:
+    def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the removed entries after `known` that no group has processed.
 
         The groups are read after `stream`, so a race only lowers the count. A stream without groups
         gives no evidence, because readers that use XREAD leave no trace.
         """
-        intact = stream.get("entries-added") == stream["length"]
-        if intact or not stream["groups"] or self._options.allow_weak:
+        if not stream["groups"]:
             return 0
         deadline = time.monotonic() + _ACK_WAIT_S
         while True:
@@ -257,33 +285,40 @@ class RedisStream:
                 return total
             time.sleep(_ACK_WAIT_S / 10)
 
-    def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: int) -> int:
+    def _count_unread(self, stream: dict[str, Any], group: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the removed entries after `known` and the group's position."""
         trimmed, deleted = _removed_until(stream)
         delivered, last = _offset(group["last-delivered-id"]), _offset(_last_id(stream))
         if last is None or (delivered and delivered >= last):
             return 0
-        after = max(known, _seq(group["last-delivered-id"]))
-        if deleted <= after:
-            return count_certain(self._sent(after, trimmed))
+        after = max(known.trimmed, _seq(group["last-delivered-id"]))
+        if deleted <= after or deleted % DELETED_MODULUS == known.deleted:
+            checked = after < deleted <= trimmed  # An earlier check has dealt with that XDEL.
+            return max(0, count_certain(self._sent(after, trimmed)) - checked)
         absent = count_certain(self._sent(after, last[1])) - int(stream["length"])
         return max(absent, len(self._sent(deleted - 1, deleted)))
 
     def _count_trimmed_pending(
-        self, stream: dict[str, Any], group: dict[str, Any], known: int
+        self, stream: dict[str, Any], group: dict[str, Any], known: Receipt
     ) -> int:
         """Count the trimmed entries after `known` that the group has read but not acknowledged.
 
-        A reader may call XDEL before XACK, so entries that XDEL may have removed do not count.
-        Before Redis 7, that applies to every entry.
+        If the newest deleted entry is still pending, the group calls XDEL before XACK, so entries
+        that XDEL may have removed do not count. Before Redis 7, that applies to every entry.
         """
-        trimmed, deleted = _removed_until(stream)
-        spans = self._sent(max(known, deleted), trimmed)
-        if not (spans and group["pending"] and "max-deleted-entry-id" in stream):
+        if not (group["pending"] and "max-deleted-entry-id" in stream):
             return 0
-        ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
-        try:
+
+        def count_pending(after: int, until: int) -> int:
+            if not (spans := self._sent(after, until)):
+                return 0
+            ids = (b"%d-%d" % offset_of(each + 1) for each in (spans[0].first, spans[-1].last))
             return len(self._client.xpending_range(self._key, group["name"], *ids, _PENDING_MAX))
+
+        trimmed, deleted = _removed_until(stream)
+        try:
+            deletes_first = deleted > known.trimmed and count_pending(deleted - 1, deleted)
+            return count_pending(deleted if deletes_first else known.trimmed, trimmed)
         except errors.NoPermissionError:
             self.unverified.append(
                 "whether removed entries were acknowledged, because XPENDING is not permitted"
@@ -332,7 +367,8 @@ class RedisStream:
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
         self._rollback_risk = ""
-        if info.get("connected_slaves") or self._primary.topology in ("sentinel", "cluster"):
+        replicated = info.get("connected_slaves") or info.get("repl_backlog_active")
+        if replicated or self._primary.topology in ("sentinel", "cluster"):
             self._rollback_risk = "a failover, because replication is asynchronous"
         elif settings.get("appendfsync") == "everysec":
             self._rollback_risk = "a power cut, because appendfsync is everysec"
@@ -392,6 +428,11 @@ def _timeout(connection: Any, seconds: float) -> Iterator[None]:
     finally:
         with suppress(OSError):  # The client closes the socket after an error.
             sock.settimeout(connection.socket_timeout)
+
+
+def _is_link(value: object) -> bool:
+    """Return whether a value in the result of INFO describes the link to a replica."""
+    return isinstance(value, dict) and "offset" in value
 
 
 def _removed_until(stream: dict[str, Any]) -> tuple[int, int]:

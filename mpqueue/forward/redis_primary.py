@@ -56,6 +56,8 @@ class _View(NamedTuple):
     epoch: int = -1
     primary: Address = ("", 0)
     is_up: bool = False
+    is_leaving: bool = False  # Whether a failover is about to replace `primary`.
+    replicas: int = 0
 
 
 class Primary:
@@ -116,6 +118,7 @@ class Primary:
         port = 26379 if self.topology == "sentinel" else 6379
         self._listed = [(each.hostname or "localhost", each.port or port) for each in listed]
         self.reached = False  # Whether a primary has ever answered.
+        self.replicas = 0  # The number of replicas that the sentinels or the cluster list.
         self._discovered: list[Address] = []
         self._elected: Address = ("", 0)  # The primary that the sentinels named at connect().
         self.timeout_s: float = self._settings["socket_timeout"]  # The URL can override it.
@@ -161,7 +164,12 @@ class Primary:
             host, port = sentinel.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", name)
         state, primary = masters[name], (os.fsdecode(host), int(port))
         is_up = group.check_master_state(state, name)
-        return _View(list(masters), state["config-epoch"], primary, is_up)
+        # An isolated sentinel cannot win the election, so it never leaves the state wait_start.
+        elected = state.get("failover-state", "wait_start") != "wait_start"
+        planned = is_up and "failover_in_progress" in state["flags"]
+        is_leaving = (elected or planned) and primary == (state["ip"], state["port"])
+        epoch, replicas = state["config-epoch"], state["num-slaves"]
+        return _View(list(masters), epoch, primary, is_up, is_leaving, replicas)
 
     def _ask_sentinels(self) -> Address:
         """Ask all sentinels for the primary, and return the newest answer."""
@@ -176,7 +184,11 @@ class Primary:
         ]
         views = [result for result in results.values() if isinstance(result, _View)]
         if any(view.is_up for view in views):
-            return max(views, key=lambda view: (view.epoch, view.is_up)).primary
+            newest = max(views, key=lambda view: (view.epoch, view.is_leaving, view.is_up))
+            if newest.is_leaving:
+                raise SinkUnavailable(f"the sentinels are replacing the primary of {name!r}")
+            self.replicas = newest.replicas
+            return newest.primary
         names = {each for view in views for each in view.names}
         if name in names:
             raise SinkUnavailable(
@@ -209,6 +221,7 @@ class Primary:
                 with closing(cluster):
                     self._discovered = [(node.host, node.port) for node in cluster.get_nodes()]
                     node = cluster.get_node_from_key(key)
+                    self.replicas = len(cluster.nodes_manager.slots_cache[cluster.keyslot(key)]) - 1
                     return node.host, node.port
             except IndexError:  # The client raises this if no slot has been assigned.
                 failures.append(SinkUnavailable(_CLUSTER_DOWN))

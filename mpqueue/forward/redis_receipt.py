@@ -8,6 +8,7 @@ stream was rebuilt without some of its entries. This module performs no I/O.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -16,8 +17,11 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 Sent = Callable[[int, int], Sequence[Span]]
 """The type of `Source.sent`."""
 
-_TAG = b"rds"  # Distinguishes this receipt from the receipts of other sinks.
-_FIELD_BYTES = 7
+DELETED_MODULUS = 1 << 16
+
+_TAG = b"rd2"  # Distinguishes this receipt from the receipts of other sinks.
+_FIELD_BYTES = 6, 6, 6, 2, 1
+_LAYOUT = struct.Struct("".join(f"{size}s" for size in (len(_TAG), *_FIELD_BYTES)))
 
 
 class Receipt(NamedTuple):
@@ -27,21 +31,27 @@ class Receipt(NamedTuple):
     """The sequence number of the sink offset."""
     added: int = 0
     """The number of entries that were ever added, or 0 if the server does not count them."""
-    removed: int = 0
-    """The sequence number up to which removed entries have been checked."""
+    trimmed: int = 0
+    """The sequence number before the first entry. Removals up to this number have been checked."""
+    deleted: int = 0
+    """The highest sequence number that XDEL has removed, modulo DELETED_MODULUS."""
+    undecided: int = 0
+    """1 if unread entries were removed and the operator has not yet responded, or else 0."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
-        return int.from_bytes(_TAG + b"".join(field.to_bytes(_FIELD_BYTES) for field in self))
+        return int.from_bytes(_LAYOUT.pack(_TAG, *map(int.to_bytes, self, _FIELD_BYTES)))
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
         """Return the fields of a receipt or its complement, or zeros if another sink issued it."""
-        data = max(receipt, ~receipt).to_bytes(len(_TAG) + len(cls._fields) * _FIELD_BYTES)
-        if not data.startswith(_TAG):
-            return cls()
-        starts = range(len(_TAG), len(data), _FIELD_BYTES)
-        return cls(*(int.from_bytes(data[start : start + _FIELD_BYTES]) for start in starts))
+        tag, *fields = _LAYOUT.unpack(max(receipt, ~receipt).to_bytes(_LAYOUT.size))
+        return cls(*map(int.from_bytes, fields)) if tag == _TAG else cls()
+
+    def set_undecided_in(self, saved: int) -> int:
+        """Return `saved` with `undecided` set if it encodes this receipt, or else unchanged."""
+        packed, flagged = self.pack(), self._replace(undecided=1).pack()
+        return {packed: flagged, ~packed: ~flagged}.get(saved, saved)
 
     def count_omitted(self, now: Receipt, sent: Sent) -> int:
         """Return a lower bound on the entries that the stream has never had, up to its last id."""

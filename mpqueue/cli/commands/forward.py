@@ -172,6 +172,8 @@ def _check(forwarder: Forwarder, sink: Sink, queue: mpqueue.Queue, allow_weak: b
             f"whether the newest items survive {risk}; to let the forwarder resend them, run "
             f"mpqueue set {shlex.quote(str(queue.path))} retain=10m"
         )
+    if forwarder._lag:
+        unverified.append(f"whether every replica has the newest items, because {forwarder._lag}")
     if forwarder._restored:
         unverified.append(
             "whether the original queue found a loss after the backup, so the first "

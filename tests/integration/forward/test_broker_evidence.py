@@ -59,6 +59,35 @@ def test_redis_ids_reveal_unprocessed_removals(
         forward_once(server.url)
 
 
+@pytest.mark.parametrize("earlier", ["nothing", "unread XDEL", "acked XDEL"])
+@pytest.mark.parametrize("remedy", ["skip", "rename"])
+def test_a_redis_trim_is_reported_until_the_operator_responds(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, earlier: str, remedy: str
+) -> None:
+    open_queue().put_many([b"x"] * 10)
+    forward_once(server.url)
+    with server.client() as client, mock.patch("mpqueue.forward.redis._ACK_WAIT_S", 0):
+        (key,) = client.keys()
+        eighth, _ = client.xrange(key)[7]
+        client.xgroup_create(key, "g", "0")
+        if earlier == "acked XDEL":
+            client.xreadgroup("g", "reader", {key: ">"})
+            client.xack(key, "g", eighth)
+        if earlier != "nothing":
+            client.xdel(key, eighth)
+        forward_once(server.url, "--acked=skip")
+        client.xtrim(key, minid=eighth, approximate=False)
+        assert "at least 7 items" in forward_once(server.url, code=7)
+        client.xgroup_destroy(key, "g")
+        forward_once(server.url, code=7)
+        if remedy == "rename":
+            client.rename(key, "old")
+            assert "10 resent" in forward_once(server.url)
+        else:
+            forward_once(server.url, "--acked=skip")
+        forward_once(server.url)
+
+
 def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:
     def sent(after: int, until: int) -> Any:
         return ledger.between_seqs(0, ledger.end, after, until)

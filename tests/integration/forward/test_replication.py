@@ -1,0 +1,105 @@
+"""The forwarder does not silently leave items on a server that a failover can discard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once, run_server
+from mpqueue.forward import forwarder
+from test_final_checks import RedisPair, after_the_first_batch
+
+__all__ = ["forward_once"]  # a fixture
+
+WARNING = "may not survive a failover"
+
+
+@pytest.fixture
+def postgres() -> Iterator[Any]:
+    yield from run_server("postgres", PostgresPair)
+
+
+@pytest.fixture
+def redis() -> Iterator[Any]:
+    yield from run_server("redis", RedisPair)
+
+
+def replica_wait(seconds: float) -> Any:
+    return mock.patch.object(forwarder, "_REPLICA_WAIT_S", seconds, create=True)
+
+
+def test_a_run_waits_for_a_redis_replica_or_warns(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    with replica_wait(3600):
+        assert WARNING not in forward_once(redis.old.url)
+    assert bodies(redis.new, q) == [b"1"]
+    redis.new.pause()
+    q.put(b"2")
+    with replica_wait(0), after_the_first_batch(int, terminate=True):
+        assert WARNING in forward_once(redis.old.url, code=143)
+    redis.old.run("CLIENT KILL TYPE replica")
+    q.put(b"3")
+    assert "1 replica did not confirm" in forward_once(redis.old.url)
+
+
+def test_a_run_waits_for_a_standby_or_warns(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q, leader = open_queue(), postgres.leader()
+    q.put(b"1")
+    with replica_wait(3600):
+        assert WARNING not in forward_once(postgres.url, "--create")
+    q.put(b"2")
+    with replica_wait(0), postgres.lagging(leader):
+        assert "1 standby did not confirm" in forward_once(postgres.url)
+        leader.kill()
+
+
+def test_forwarding_does_not_return_to_a_former_primary(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    q, old, new = open_queue(), postgres.leader(), postgres.nodes[0]
+    monkeypatch.setenv("PGHOST", "127.0.0.1,127.0.0.1")
+    monkeypatch.setenv("PGPORT", f"{new.port},{old.port}")
+    url = f"postgresql://tester:{PASSWORD}@/postgres"
+    q.put(b"1")
+    with replica_wait(3600):
+        forward_once(url, "--create")
+    old.kill()
+    postgres.fail_over(old)
+    q.put(b"2")
+    assert "no standby is connected" in forward_once(url)
+    old.start()
+    q.put(b"3")
+    assert f"{hosts([old])} accept writes" in forward_once(url, code=74)
+    new.kill()
+    assert "earlier timeline" in forward_once(url, code=74)
+    forward_once(url, "--acked=resend")
+    forward_once(url)
+    assert bodies(old, q) == [b"1", b"2", b"3"]
+
+
+@pytest.mark.exhaustive
+def test_nothing_is_sent_during_a_planned_sentinel_failover(
+    open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put(b"1")
+    for group in run_server("redis", RedisSentinel):
+        group.tolerate_slow_nodes()
+        group.leader()
+        for node in group.nodes:  # No replica can be promoted, so the failover stays in progress.
+            node.run("ACL SETUSER default -slaveof -replicaof")
+        run = group.sentinels[0].run
+        run("SENTINEL", "SET", "main", "failover-timeout", 3_600_000)
+        poll(lambda run=run: run("SENTINEL", "FAILOVER", "main"), Exception)
+        assert "are replacing the primary" in forward_once(group.url, code=74)
+    assert len(q) == 1
