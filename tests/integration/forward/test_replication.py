@@ -77,7 +77,8 @@ def test_forwarding_does_not_return_to_a_former_primary(
     postgres.fail_over(old)
     q.put(b"2")
     assert "no standby is connected" in forward_once(url)
-    old.start()
+    with mock.patch.dict("os.environ", PGPORT=str(old.port)):  # The server reads it too.
+        old.start()
     q.put(b"3")
     assert f"{hosts([old])} accept writes" in forward_once(url, code=74)
     new.kill()
