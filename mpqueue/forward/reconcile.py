@@ -11,60 +11,37 @@ forwarder acts on it:
   not resent, it counts them as lost, because the batch moves the sink offset past them.
 - After each write, it records the confirmation. Only then may the items be acked.
 
-A position is an offset (epoch and sequence number) packed into one integer. A receipt is a value
-that the sink returns for its last record, and uses later to detect that it has lost data.
-
-A base is a range of early records that count as sent, although the sink does not store them under
-this queue's UUID and name. If this queue was restored from a backup, the original queue sent them
-under its own UUID. If the name was changed with `--acked skip`, they were sent under the former
-name. Both kinds are checked on every connection. If the operator skipped records that this sink
-does not have at all, there is nothing to check.
-
-Evidence about one storage never applies to another. The reconciler passes a receipt only with the
-UUID and name for which it was issued. An address does not identify storage, so the sink must ignore
-a receipt that describes another table or stream.
+`mpqueue.forward.probe` defines the terms position, receipt and base.
 """
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import partial
+from contextlib import contextmanager, nullcontext, suppress
 from operator import attrgetter, itemgetter
 from typing import Any, NoReturn
 
-from mpqueue import _native
-from mpqueue._core.forward_state import StateFile, name_of
+from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
-from mpqueue._model.forward_file import NAME, State
 from mpqueue._model.ledger import (
-    NO_EVIDENCE,
-    Base,
-    Bases,
     Change,
     Kind,
     Position,
-    at_new_address,
     check_bases,
     end_of,
     invalidated,
     offset_of,
     position_of,
-    relative_to,
-    resume,
-    skip_until,
     spans_of,
 )
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets
-from mpqueue._util import descriptors
 from mpqueue._util.plural import count
 from mpqueue.exceptions import CodecError, KeyMismatch
 from mpqueue.forward import history
-from mpqueue.forward.probe import Probe
-from mpqueue.forward.record import Record, Source
+from mpqueue.forward.probe import NO_END, Probe, Prober, address_of
+from mpqueue.forward.record import Record
 from mpqueue.forward.sink import Sink, SinkError, SinkLost, SinkRefused, SinkUnavailable
 
 _LOOKAHEAD = 1 << 16
@@ -74,39 +51,20 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
-_START_OVER = (
-    "Forward under another --name, or to another file for a file sink. Add --acked resend to send "
-    "the acked items there too, or --acked skip to send only the queued items"
-)
-
-_SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether readers removed them"
-_FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
-_FOREIGN = "the sink has a record that is not in the ledger"
 _RETAIN = "increase the queue's retain option to keep acked items for resending"
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
     "original queue may still be able to resend them"
-)
-_NO_LEDGER = (
-    "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
-    "or before a restore, if any, can no longer be checked"
 )
 _RESTORED = (
     "the queue was restored from a backup, so it does not know whether the original queue later "
     "found that the sink had lost acked items, or may have lost them"
 )
 
-_NO_END: Position = 1 << 128
 _OFFSET, _ENQUEUED_AT = itemgetter(0), attrgetter("enqueued_at")
 
 
-def address_of(sink: Sink) -> str:
-    """Return the value that identifies a sink in the state file."""
-    destination = getattr(sink, "address", sink.name)
-    return f"{_native.xxh64(destination.encode(errors='surrogateescape')):016x}"
-
-
-class Reconciler:
+class Reconciler(Prober):
     """Track what a sink has stored during one run. The caller must hold the consumer role."""
 
     def __init__(
@@ -123,22 +81,13 @@ class Reconciler:
         trust_backup: bool,
         warn: Callable[[str], object],
     ) -> None:
-        self._queue = queue
-        self._offsets = offsets
-        self._sink = sink
-        self._file = file
-        self._name = name
+        super().__init__(queue, offsets, sink, file, name, acked, on_choice)
         self._strict = strict
-        self._acked = acked
-        self._on_choice = on_choice
         self._trust_backup = trust_backup
         self._warn = warn
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
-        # The positions that were sent under the UUID and name with which the sink is now open. A
-        # loss that the sink reports concerns only this range. It is empty for a new destination.
-        self._sent_range = (0, 0)
         self._exact = True
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
@@ -147,9 +96,6 @@ class Reconciler:
         """Whether `unreported` in the state file is known to be exact, and not an upper bound."""
         self.has_connected = False
         """Whether the state file is known to describe this sink."""
-        self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
-        """Returns a context that limits the time to open the sink and read its offset."""
-        self.ledger = file.ledger
         if file.corrupt:
             warn(f"{queue.path}: the `{file.name}` file is corrupt, so the ledger is lost")
         if file.incomplete:
@@ -161,195 +107,6 @@ class Reconciler:
         file.state = file.state._replace(since=0)
 
     # ---- Connecting
-
-    def probe(self) -> Probe:
-        """Open the sink and validate its offset, without changing the ledger or the state file.
-
-        Raises:
-            SinkRefused: The sink has records that this queue did not send, or it is not known
-                whether the sink should have the acked items that it lacks.
-        """
-        state, saved = self._destination()
-        saved, bases, gaps = self._check_bases(state, saved)
-        has_sent = position_of(state.offset) > end_of(saved)
-        own = state
-        if not has_sent:
-            own = state._replace(epoch=0, seq=0, receipt=invalidated(state.receipt))
-        last = self._open(self._queue.uuid, own, (end_of(saved), _NO_END))
-        if last is not None:
-            explained = self._explains(last, state)
-            self._validate(last, explained)
-            if has_sent and not explained and self._choice(_FOREIGN) != "skip":
-                # This queue did not send the sink's last record, so a copy of the queue may have.
-                # If the sink had lost records before that, its offset no longer shows the loss.
-                raise SinkRefused(
-                    f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
-                    "in the ledger, so a copy of this queue may have used the sink and hidden a "
-                    "loss. Forward with --acked resend under another "
-                    "--name, or to another file for a file sink. If the sink has all acked items, "
-                    "pass --acked skip instead"
-                )
-            if saved and not saved[-1].uuid and position_of(last) <= end_of(saved):
-                # The operator once passed --acked skip for a sink that lacked the early items. This
-                # sink has some of those items, so it must be a different sink that the queue used
-                # before. The choice to skip does not apply to it.
-                _, bases, gaps = self._check_bases(state, _without_skips(saved))
-                last = self._open(self._queue.uuid, own, (end_of(bases), _NO_END))
-            else:
-                self._refuse_loss_under_former_name(saved, {until for _, until in gaps})
-        unrecorded = 0
-        restored = self._file.state.origin < state.origin and bool(bases and bases[-1].uuid)
-        if not self._file.state.sink:
-            resolved = history.newest_resolved(self._queue)
-            if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
-                choice = self._require_choice(
-                    "the queue has acked items that the sink lacks, and no record of whether they "
-                    "were forwarded (this is the first run, or the `forward` file was deleted or "
-                    "is corrupt)"
-                )
-                unrecorded = resolved if choice == "resend" else 0
-                if last and self._file.name == NAME:
-                    self._on_choice(_NO_LEDGER)
-            elif last and self._file.name == NAME and self._choice(_NO_LEDGER) != "skip":
-                raise SinkRefused(
-                    f"{self._queue.path}: {_NO_LEDGER}. If the sink has lost no acked items, pass "
-                    "--acked skip. Otherwise, forward with --acked resend under another --name, "
-                    "or to another file for a file sink"
-                )
-        return Probe(state, bases, last, gaps, unrecorded, restored)
-
-    def _refuse_loss_under_former_name(self, saved: Bases, damaged: set[Position]) -> None:
-        """Require a choice if a base that ends at a position in `damaged` has a former name.
-
-        The current name has later records, so the lost ones can be resent only under another name.
-        """
-        for base in saved:
-            problem = f"items that were sent under the former name {base.name} are gone"
-            if base.name and base.position in damaged and self._choice(problem) is None:
-                raise SinkRefused(
-                    f"{self._queue.path}: {problem}. To send them again, pass --acked resend with "
-                    "that --name or a new one. With the current name, --acked resend counts them "
-                    "as lost. If you deleted all of them on purpose, pass --acked skip"
-                )
-
-    def _check_bases(
-        self, state: State, saved: Bases
-    ) -> tuple[Bases, Bases, list[tuple[Position, Position]]]:
-        """Return the bases that apply, the parts of them that the sink has, and the lost ranges.
-
-        If a former name has no records or cannot be read, `--acked skip` ends the checks of it.
-        """
-        verified: dict[Base, Base] = {}  # The intact bases, with their current receipts.
-        abandoned: list[Base] = []
-
-        def offset_under(base: Base) -> Position:
-            epoch, seq = offset_of(base.position)
-            inherited = _unconfirmed(state)._replace(epoch=epoch, seq=seq, receipt=base.receipt)
-            may_abandon = base.name and self._acked() == "skip"
-            share = end_of(saved[: saved.index(base)]), base.position
-            try:
-                position = position_of(self._open(base.uuid, inherited, share, base.name))
-            except SinkError as error:
-                if base.name:
-                    # An outage is not specific to the former name, and must not end its checks.
-                    self._open(self._queue.uuid, _unconfirmed(state))
-                    error.args = (f"{error} ({_FORMER_NAME.format(base.name)})",)
-                if not may_abandon:
-                    raise
-                position = 0
-            if position >= base.position:
-                verified[base] = base._replace(receipt=getattr(self._sink, "receipt", base.receipt))
-            elif may_abandon and not position:
-                abandoned.append(base)
-            return position
-
-        bases, gaps = check_bases(saved, offset_under)
-        if abandoned:
-            base = abandoned[-1]
-            self._on_choice(f"no items can be found under the former name {base.name}")
-            return self._check_bases(state, skip_until(saved, base.position, self._queue.uuid))
-        return saved, tuple(verified.get(base, base) for base in bases), gaps
-
-    def _destination(self) -> tuple[State, Bases]:
-        """Return the state and the bases to use with the current sink, queue name and queue UUID.
-
-        If the sink's address or the queue's name has changed, open the sink to look for the queue's
-        records. If the sink has none, although records were confirmed earlier, `acked` decides
-        whether they are resent or skipped. Raise SinkRefused if `acked` is None in that case.
-        """
-        before, bases, confirmed = self._file.state, self._file.bases, self.ledger.confirmed
-        name = self._name or before.name or name_of(self._queue.path)
-        address = address_of(self._sink)
-        state = before._replace(sink=address, name=name, origin=self._offsets.first_epoch)
-        if not confirmed:
-            return state, ()
-        if before.origin < state.origin:
-            # A restored backup has a new UUID. Its earlier records are under the original's UUID.
-            state = state._replace(receipt=NO_EVIDENCE)
-            if confirmed > end_of(bases):
-                uuids = (uuid for uuid, epoch in self._offsets.ancestors if epoch >= before.origin)
-                bases += (Base(confirmed, next(uuids), before.receipt),)
-        if (before.sink, before.name) == (address, name):
-            return state, bases
-        return self._switch(state, bases)
-
-    def _switch(self, state: State, bases: Bases) -> tuple[State, Bases]:
-        """Return the result of `_destination()` if the address or the name has changed."""
-        before, confirmed = self._file.state, self.ledger.confirmed
-        uuid, name = self._queue.uuid, state.name
-        sent = (*bases, Base(confirmed, uuid, state.receipt))
-        sent = tuple(base._replace(name=base.name or before.name) for base in sent)
-        found = {
-            each: position_of(self._open(each, _unconfirmed(state)))
-            for each in dict.fromkeys(base.uuid for base in _without_skips(sent))
-        }
-        if before.sink != state.sink:
-            # The records under other names are looked up later, by _check_bases().
-            sent = tuple(
-                at_new_address(base, found.get(base.uuid, 0) if base.name == name else confirmed)
-                for base in sent
-            )
-        if stored := max(found.values()):
-            # A choice to skip acked items applied only to the previous destination.
-            bases, receipt = resume(_without_skips(sent), uuid, name, stored)
-            return state._replace(receipt=receipt), bases
-        choice = self._require_choice(
-            f"the {'name' if before.name != name else 'address'} has changed, and the sink has "
-            "no items from this queue, so it is either a new sink or one that has lost them"
-        )
-        if choice == "resend":
-            return state._replace(receipt=NO_EVIDENCE), ()
-        skipped = min(confirmed, history.next_to_send(self._queue, state.rejected) - 1)
-        epoch, seq = offset_of(skipped if offset_of(skipped)[1] else 0)
-        state = state._replace(epoch=epoch, seq=seq, receipt=0, offered_epoch=0, offered_seq=0)
-        if not (skipped := position_of(state.offset)):
-            return state, ()
-        bases = tuple(base for base in sent[:-1] if base.position <= skipped)
-        if skipped > end_of(bases):
-            bases += (sent[-1]._replace(position=skipped),)
-        if bases[-1].name == name:  # The sink has no records under this name.
-            bases = skip_until(bases, skipped, uuid)
-        return state, relative_to(bases, name)
-
-    def _choice(self, problem: str) -> str | None:
-        """Return the operator's choice, and report that it was used to resolve `problem`."""
-        self._on_choice(problem)
-        return self._acked()
-
-    def _require_choice(self, problem: str) -> str:
-        if (choice := self._choice(problem)) is None:
-            raise SinkRefused(
-                f"{self._queue.path}: {problem}. Pass --acked resend to "
-                "send the acked items again and count those that are no longer stored as lost, or "
-                "--acked skip to send only the queued items"
-            )
-        return choice
-
-    def count_missing(self, found: Probe) -> int:
-        """Return an upper bound on the number of acked items that a probed sink lacks."""
-        ranges = [*found.overtaken, (found.position, position_of(found.state.offset))]
-        unrecorded = history.possibly_sent(self._queue, found.position, found.unrecorded)
-        return sum(span.records for span in unrecorded) + self.ledger.write_off_ranges(ranges).lost
 
     def check(self) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
@@ -403,7 +160,7 @@ class Reconciler:
         """Open the sink, and durably record its offset.
 
         If the sink is unavailable or refused, the saved state is unchanged. The sink may have lost
-        records that belong to a base (see the module docstring). Those that cannot be resent are
+        records that belong to a base. Those that cannot be resent are
         counted as lost, or SinkLost is raised if `strict` is set.
         """
         found = self.probe()
@@ -457,7 +214,7 @@ class Reconciler:
             self._apply(overtaken)
         file.save(file.state)
         file.sync()
-        self.has_connected, self._sent_range = True, (end_of(file.bases), _NO_END)
+        self.has_connected, self._sent_range = True, (end_of(file.bases), NO_END)
 
     def verify(self) -> None:
         """Run the sink's checks, compare its offset with the ledger, and save the receipt.
@@ -534,71 +291,6 @@ class Reconciler:
     def sync(self) -> None:
         """Make the saved confirmations durable."""
         self._file.sync()
-
-    def _open(
-        self, uuid: str, state: State, share: tuple[int, int] = (0, 0), former_name: str = ""
-    ) -> Offset | None:
-        """Open the sink for the queue with this UUID, and return its sink offset.
-
-        `share` is the range (after, until] of the positions that belong to this UUID and name.
-        """
-        queue = self._queue
-        renamed = not former_name and self._file.state.name not in ("", state.name)
-        name, host = former_name or state.name, socket.gethostname()
-        source = Source(
-            uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
-        )._replace(
-            acked=partial(self._choice, _SINK_IS_UNSURE),
-            offered=(state.offered_epoch, state.offered_seq),
-            sent=partial(self.ledger.between_seqs, *share),
-        )
-        if queue._encode is not None:
-            source = source._replace(decrypted_from=queue.options.codec)
-        saved = self._file.state
-        self._sent_range = share if (saved.sink, saved.name) == (state.sink, state.name) else (0, 0)
-        descriptors.reserve_standard_streams()
-        with self.limit():
-            self._sink.close()
-            self._sink.open(source)
-            return self._sink.last_offset()
-
-    def _explains(self, last: Offset, state: State) -> bool:
-        position = position_of(last)
-        if position <= self.ledger.confirmed:
-            return state.offset is not None
-        # Do not trust unconfirmed ledger entries that were restored from a backup. The original
-        # queue may have dead-lettered those items instead of sending them.
-        if self._file.state.origin != state.origin:
-            return False
-        # A reconstructed ledger omits the delayed items that are still queued. One of them may have
-        # been sent in place before a power cut undid its ack.
-        return self.ledger.explains(position) or (
-            last <= state.offered and history.is_delayed(self._queue, position)
-        )
-
-    def _validate(self, last: Offset, explained: bool) -> None:
-        stats = self._queue.stats()
-        if last[0] > stats.epoch:
-            reason = (
-                "from a later epoch (a copy of this queue uses the sink, or this is an old copy)"
-            )
-        elif last >= (stats.epoch, stats.next_seq):
-            reason = "beyond the newest item of this queue"
-        elif not explained and history.oldest_queued(self._queue) <= position_of(last):
-            raise self._never_sent(last)
-        else:
-            return
-        raise SinkRefused(
-            f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is {reason}. "
-            f"{_START_OVER}"
-        )
-
-    def _never_sent(self, offset: Offset) -> SinkRefused:
-        return SinkRefused(
-            f"{self._queue.path}: the sink has a record {offset[0]}:{offset[1]}, but this queue "
-            "never sent that item. The queue was replaced by an older copy, or its `forward` file "
-            f"was deleted. The items stay queued. {_START_OVER}"
-        )
 
     # ---- Sending
 
@@ -786,11 +478,3 @@ class Reconciler:
             f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
             f"{count(lost, 'record')} that could not be resent; {self._advice}"
         )
-
-
-def _unconfirmed(state: State) -> State:
-    return state._replace(epoch=0, seq=0, receipt=0, offered_epoch=0, offered_seq=0)
-
-
-def _without_skips(bases: Bases) -> Bases:
-    return tuple(base for base in bases if base.uuid)
