@@ -26,7 +26,7 @@ UNSAVED = -1
 _OUTDATED = -2
 _DECIMAL_RECEIPT_BITS = 104
 _OFFERED = ("offered_epoch", "offered_seq", "offered_time")
-_LOSSES = ("lost", "unreported", "missing")
+_LOSSES = ("lost", "unreported", "missing", "in_doubt")
 
 
 class State(NamedTuple):
@@ -59,6 +59,8 @@ class State(NamedTuple):
             before the first run.
         missing: An upper bound on the confirmed records that the sink is known to lack, and that
             have been neither resent nor counted in `lost` yet.
+        in_doubt: 1 if the sink may have lost records and the operator has not yet chosen whether to
+            resend them, or else 0.
     """
 
     queue: str
@@ -80,25 +82,26 @@ class State(NamedTuple):
     size: int = 0
     events: int = 0
     missing: int = 0
+    in_doubt: int = 0
 
     def pack(self) -> bytes:
         """Return the encoded header.
 
-        The header must fit in one disk sector. To save space, `since`, `events` and `missing` are
-        omitted if they are 0, and a long receipt is written in base64. `events` and `missing` fit
-        only if related fields are combined into lists.
+        The header must fit in one disk sector. To save space, a long receipt is written in base64,
+        and some fields are omitted if they are 0. If those fields are needed, related fields are
+        combined into lists to make room.
         """
         fields = self._asdict()
         if not self.since:
             del fields["since"]
-        if self.events or self.missing:
+        if self.events or self.missing or self.in_doubt:
             fields["offered"] = [fields.pop(name) for name in _OFFERED]
         else:
             del fields["events"]
-        if self.missing:
+        if self.missing or self.in_doubt:
             fields["losses"] = [fields.pop(name) for name in _LOSSES]
         else:
-            del fields["missing"]
+            del fields["missing"], fields["in_doubt"]
         if self.receipt.bit_length() > _DECIMAL_RECEIPT_BITS:
             value = max(self.receipt, ~self.receipt)
             digits = base64.b64encode(value.to_bytes((value.bit_length() + 7) // 8, "big"))
@@ -168,7 +171,9 @@ def newest(state: State, copy: bytes, lineage: Container[str]) -> State:
         added = max(0, progress.unreported - state.unreported)
         return state._replace(lost=state.lost + added, unreported=state.unreported + added)
     if (progress.sent, progress.lost) <= (state.sent, state.lost):
-        return state
+        # A doubt changes neither total, so either file may be the newer one.
+        same = (progress.sent, progress.lost) == (state.sent, state.lost)
+        return state._replace(in_doubt=1) if same and progress.in_doubt else state
     same_bases = all(
         getattr(state, field) == getattr(progress, field) for field in ("sink", "name", "origin")
     )

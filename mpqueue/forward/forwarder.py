@@ -303,7 +303,9 @@ class Forwarder:
             raise ValueError(f"check() cannot apply acked={self._acked!r}; omit it or call run()")
         with self._queue.consumer(wait=self._wait), closing(self._sink):
             with closing(StateFile(self._queue)) as file:
-                found, self.missing = self._reconciler(file).check()
+                # A receipt made with the checks disabled would hide a loss from later runs.
+                weak = getattr(getattr(self._sink, "_options", None), "allow_weak", False)
+                found, self.missing = self._reconciler(file).check(renew=not weak)
                 self.lost = self._reported_lost + file.state.unreported
             self._restored, self._lag = found.restored, self._await_replicas(nullcontext)
             inherited = found.bases and found.bases[-1].uuid

@@ -72,6 +72,7 @@ from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,
     SinkChanged,
+    SinkError,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
@@ -131,7 +132,7 @@ class NatsSubject:
         self._thread: threading.Thread | None = None
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
-        self._warned = False
+        self._warned = self._in_doubt = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -162,7 +163,7 @@ class NatsSubject:
         self.close()
         self._uuid, self._confirmed = source.uuid, source.confirmed
         self.receipt, self._offset_read = source.receipt, False
-        self._acked, self._offered = source.acked, source.offered
+        self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", _NO_OFFSET
@@ -177,7 +178,7 @@ class NatsSubject:
         """Implement `Sink.last_offset`."""
         found, self.receipt = self._run(self._find_last())
         self._last = found or _NO_OFFSET
-        self._confirmed, self._offset_read = found, True
+        self._confirmed, self._offset_read, self._in_doubt = found, True, False
         return found
 
     def write(self, batch: Sequence[Record]) -> int:
@@ -257,9 +258,8 @@ class NatsSubject:
             self._stream = await self._js.find_stream_name_by_subject(self._subject)
         except js_errors.NotFoundError:
             if not self._options.create:
-                raise SinkUnavailable(
-                    f"no stream matches the subject {self._subject}; pass --create to create one"
-                )._with_offset(None) from None
+                text = f"no stream matches the subject {self._subject}; pass --create to create one"
+                raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
         await self._check_settings()
 
@@ -300,18 +300,19 @@ class NatsSubject:
             if weakness := find_weakness(settings, self._subject, version, self._clustered):
                 raise self._refusal(f"{weakness}, or pass --allow-weak")
             self._running.check_answered()
-        self._trusts_removals = self._options.allow_weak and self._readers_remove
+        weak = self._options.allow_weak and not self._in_doubt
+        self._trusts_removals = weak and self._readers_remove
         self._config = config
         self._size_max = self._client.max_payload, "the server's max_payload"
         if (config.max_msg_size or -1) > 0:
             self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
 
-    def _refusal(self, message: str) -> SinkRefused:
+    def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
 
         Restoring the stream's earlier settings then cannot hide a loss.
         """
-        refusal = SinkRefused(message)
+        refusal = kind(message)
         # The forwarder passes no receipt after a change of address. Its saved receipts may then
         # describe another sink, so change only those that describe this stream.
         refusal._distrust = partial(without_survivor, None if self.receipt else self._created)

@@ -70,6 +70,7 @@ from mpqueue.forward.postgres_hosts import (
 from mpqueue.forward.postgres_receipt import after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
+    IN_DOUBT,
     LoginFailed,
     RecordRefused,
     SinkChanged,
@@ -254,7 +255,7 @@ class PostgresTables:
         self._session: Any = None
         self._watchdog: Watchdog
         self._queue, self._source_name = uuid.UUID(int=0), ""
-        self._warned = self._decrypted = False
+        self._warned = self._decrypted = self._in_doubt = False
         self.receipt = 0
         self._unverified: list[str] = []
         self._server: Server
@@ -272,7 +273,7 @@ class PostgresTables:
         """Implement `Sink.open`."""
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
-        self._decrypted = bool(source.decrypted_from)
+        self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with self._errors(hidden=self._server_options):
             self._session = connect(
@@ -396,12 +397,15 @@ class PostgresTables:
     def _location_query(self) -> str:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
-    def _must_resend(self) -> bool:
+    def _must_resend(self, replaced: bool) -> bool:
         if (choice := self._acked()) is None:
-            raise SinkRefused(
+            problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "
-                "partitions, so unread rows may have been lost. Pass --acked resend to send the "
-                "acked items again, or --acked skip if no row was lost"
+                "partitions, so unread rows may have been lost"
+            )
+            raise SinkRefused(
+                f"{problem if replaced else IN_DOUBT}. Pass --acked resend to send the acked "
+                "items again, or --acked skip if no row was lost"
             )
         return choice == "resend"
 
@@ -431,11 +435,12 @@ class PostgresTables:
             row = self._session.execute(query, [self._queue, self._source_name]).fetchone()
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
-            if self._table_was_replaced(last) and epoch and self._must_resend():
+            replaced = self._table_was_replaced(last)
+            if (replaced or self._in_doubt) and epoch and self._must_resend(replaced):
                 self._session.execute(_REPAIR, [self._queue, self._repair_key, uuid.uuid4().hex])
                 epoch = next_seq = 0
                 self._table_was_replaced((0, 0))  # Include the new token in the receipt.
-        self._offset = epoch, next_seq
+        self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
 
     def write(self, batch: Sequence[Record]) -> int:

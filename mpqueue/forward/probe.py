@@ -53,7 +53,7 @@ _START_OVER = (
     "the acked items there too, or --acked skip to send only the queued items"
 )
 
-_SINK_IS_UNSURE = "items are gone from the sink, and it cannot tell whether readers removed them"
+_SINK_IS_UNSURE = "the sink may have lost items that were not read"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
 _FOREIGN = "the sink has a record that is not in the ledger"
 _NO_LEDGER = (
@@ -120,6 +120,7 @@ class Prober:
         # The positions that were sent under the UUID and name with which the sink is now open. A
         # loss that the sink reports concerns only this range. It is empty for a new destination.
         self._sent_range = (0, 0)
+        self._sink_asked = False  # Whether the sink has asked for a choice since the last probe().
         self.limit: Callable[[], AbstractContextManager[object]] = nullcontext
         """Returns a context that limits the time to open the sink and read its offset."""
         self.ledger = file.ledger
@@ -131,6 +132,7 @@ class Prober:
             SinkRefused: The sink has records that this queue did not send, or it is not known
                 whether the sink should have the acked items that it lacks.
         """
+        self._sink_asked = False
         state, saved = self._destination()
         saved, bases, gaps = self._check_bases(state, saved)
         has_sent = position_of(state.offset) > end_of(saved)
@@ -298,6 +300,10 @@ class Prober:
         self._on_choice(problem)
         return self._acked()
 
+    def _answer_sink(self) -> str | None:
+        self._sink_asked = True
+        return self._choice(_SINK_IS_UNSURE)
+
     def _require_choice(self, problem: str) -> str:
         if (choice := self._choice(problem)) is None:
             raise SinkRefused(
@@ -326,7 +332,8 @@ class Prober:
         source = Source(
             uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
-            acked=partial(self._choice, _SINK_IS_UNSURE),
+            acked=self._answer_sink,
+            in_doubt=bool(self._file.state.in_doubt and state.receipt),
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),
         )

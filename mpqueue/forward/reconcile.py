@@ -6,7 +6,8 @@ forwarder acts on it:
 - On every connection, it reads the sink offset. It refuses the sink if the offset cannot have come
   from this queue and would cause queued items to be skipped.
 - If it cannot tell whether the sink should have items that are already acked, it stops until the
-  operator chooses to resend or to skip them.
+  operator chooses to resend or to skip them. If the sink has raised the doubt, the reconciler saves
+  that fact, because later changes of the sink can erase the evidence.
 - Before each write, it adds the batch to the ledger. If the sink has lost earlier records that were
   not resent, it counts them as lost, because the batch moves the sink offset past them.
 - After each write, it records the confirmation. Only then may the items be acked.
@@ -20,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from operator import attrgetter, itemgetter
-from typing import Any, NoReturn
+from typing import Any
 
 from mpqueue._core.forward_state import StateFile
 from mpqueue._core.queue import Queue
@@ -51,6 +52,7 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
+_MOVED = "the sink no longer ends with the last record it confirmed"
 _RETAIN = "increase the queue's retain option to keep acked items for resending"
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
@@ -89,6 +91,7 @@ class Reconciler(Prober):
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
         self._exact = True
+        self._resends_by_choice = False  # Whether the sink offset results from --acked resend.
         self._advice = _RETAIN  # How to prevent the loss that is reported next.
         self._skips_missing = False  # Whether --acked skip has given up records that were missing.
         self._sink_is_new = False  # Whether the missing records may have gone elsewhere.
@@ -108,12 +111,12 @@ class Reconciler(Prober):
 
     # ---- Connecting
 
-    def check(self) -> tuple[Probe, int]:
+    def check(self, *, renew: bool = True) -> tuple[Probe, int]:
         """Probe the sink, and return the result and the number of acked items that the sink lacks.
 
         The state file describes the sink of the last run, so it is updated only for that address
         and name. The next run then knows of a loss even if it uses another sink, or if other
-        clients have hidden the evidence.
+        clients have hidden the evidence. If `renew` is true, an intact sink's receipt is saved too.
         """
         saved = self._file.state
         current = saved.sink == address_of(self._sink) and self._name in (None, saved.name)
@@ -123,7 +126,7 @@ class Reconciler(Prober):
         if current:
             behind = found.position < position_of(saved.offset)
             receipt = invalidated(saved.receipt) if behind else saved.receipt
-            if found.last and found.last == saved.offset and not missing:
+            if renew and found.last and found.last == saved.offset and not missing:
                 # As in verify(), the next run must compare the sink with this check.
                 receipt = getattr(self._sink, "receipt", 0) or receipt
             self._file.save(saved._replace(missing=missing, receipt=receipt))
@@ -147,14 +150,16 @@ class Reconciler(Prober):
         self._on_choice(_RESTORED)
         bases, _ = check_bases(found.bases, lambda base: 0)
         after, until = end_of(bases), position_of(found.state.offset)
-        # The sink may still have these records. Record that in the ledger, so that their loss is
-        # reported as an upper bound even if a later run counts it.
+        self._mark_inexact(after, until)
+        return found._replace(bases=bases, gaps=[(after, until)])
+
+    def _mark_inexact(self, after: Position, until: Position) -> None:
+        """Make any run report a loss in this range as an upper bound, because it is not certain."""
         spans = [
             span._replace(kind=Kind.PRESUMED) if span.kind == Kind.SENT else span
             for span in self.ledger.between(after, until)
         ]
         self._file.apply(Change(after, until, spans))
-        return found._replace(bases=bases, gaps=[(after, until)])
 
     def connect(self) -> None:
         """Open the sink, and durably record its offset.
@@ -167,6 +172,11 @@ class Reconciler(Prober):
         if found.restored and not self._trust_backup:
             found = self._distrust_backup(found)
         ledger, file = self.ledger, self._file
+        self._resends_by_choice = self._sink_asked and self._acked() == "resend"
+        self._sink_asked = False
+        for after, until in *found.overtaken, (found.position, ledger.confirmed):
+            if self._resends_by_choice and after < until:
+                self._mark_inexact(after, until)
         # Take the loss counts from the state file again, because logd's sink can increase them
         # during probe().
         state = found.state._replace(lost=file.state.lost, unreported=file.state.unreported)
@@ -208,7 +218,7 @@ class Reconciler(Prober):
                 file.apply(Change(after, until, history.possibly_sent(self._queue, after, until)))
                 ledger.confirmed = until
         file.rebase(found.bases)
-        file.state = state
+        file.state = state._replace(in_doubt=0)
         self._advance(position, getattr(self._sink, "receipt", 0))
         if overtaken.lost:
             self._apply(overtaken)
@@ -226,7 +236,8 @@ class Reconciler(Prober):
         file = self._file
         position = position_of(self._sink.last_offset()) or end_of(file.bases)
         if position != self.ledger.sink:
-            self._reconnect(self.ledger.count_missing(position))
+            self.save_missing(position)
+            raise SinkUnavailable(_MOVED)
         receipt = getattr(self._sink, "receipt", 0)
         if receipt and receipt != file.state.receipt:
             file.save(file.state._replace(receipt=receipt))
@@ -242,7 +253,10 @@ class Reconciler(Prober):
                 with suppress(SinkUnavailable):
                     position = position_of(self._sink.last_offset()) or end_of(file.bases)
         finally:
-            file.save(file.state._replace(missing=self.ledger.count_missing(position or 0)))
+            state = file.state._replace(missing=self.ledger.count_missing(position or 0))
+            if position is not None and state.missing:  # See _advance().
+                state = state._replace(receipt=invalidated(state.receipt))
+            file.save(state)
 
     def verify_bases(self) -> None:
         """Check that the sink still has the records of a former name or of the original queue.
@@ -257,15 +271,12 @@ class Reconciler(Prober):
         if file.bases and file.bases[-1].uuid and self.ledger.sink <= end_of(file.bases):
             found = self.probe()
             if found.gaps or found.position != self.ledger.sink:
-                self._reconnect(self.count_missing(found))
+                # Save the count, because the next connection may never succeed.
+                file.save(file.state._replace(missing=self.count_missing(found)))
+                raise SinkUnavailable(_MOVED)
             if found.bases != file.bases:  # A receipt has changed.
                 file.rebase(found.bases)
                 file.save(file.state)
-
-    def _reconnect(self, missing: int) -> NoReturn:
-        """Save the number of missing records, because the next connection may never succeed."""
-        self._file.save(self._file.state._replace(missing=missing))
-        raise SinkUnavailable("the sink no longer ends with the last record it confirmed")
 
     @contextmanager
     def saving_evidence(self) -> Iterator[None]:
@@ -273,15 +284,15 @@ class Reconciler(Prober):
         try:
             yield
         except SinkError as error:
-            file, distrust = self._file, error._distrust
+            file, distrust = self._file, error._distrust or (lambda receipt: receipt)
             position = max(position_of(error._kept), self._sent_range[0])
             missing = self.ledger.count_missing(position) if position < self._sent_range[1] else 0
             if error._kept and missing > file.state.missing:
                 file.save(file.state._replace(missing=missing))
-            if distrust is None:
-                raise
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
             state = file.state._replace(receipt=distrust(file.state.receipt))
+            if self._sink_asked and isinstance(error, SinkRefused):
+                state = state._replace(in_doubt=1)
             if (bases, state) != (file.bases, file.state):
                 file.rebase(bases)
                 file.save(state)
@@ -417,7 +428,7 @@ class Reconciler(Prober):
     @property
     def offset_is_exact(self) -> bool:
         """False if the sink may have stored records after the offset that it last reported."""
-        return getattr(self._sink, "_offset_is_exact", True)
+        return getattr(self._sink, "_offset_is_exact", True) and not self._resends_by_choice
 
     def report_resent(self, resent: int) -> None:
         """Warn that `resent` records were sent again."""

@@ -67,6 +67,9 @@ class Source(NamedTuple):
     sent: Callable[[int, int], Sequence[Any]] = lambda after, until: ()
     """For the built-in sinks only. A function that returns the ledger's entries for this UUID and
     name whose sequence numbers are above `after` and at most `until`."""
+    in_doubt: bool = False
+    """Whether an earlier run stopped because `acked()` returned None. The first `last_offset()`
+    must then call `acked()` again, unless the sink can show that it has lost nothing."""
 
 
 class Records:

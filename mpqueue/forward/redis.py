@@ -29,6 +29,7 @@ from mpqueue.forward.record import Record, Source
 from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
 from mpqueue.forward.redis_receipt import DELETED_MODULUS, Receipt, Sent, count_certain
 from mpqueue.forward.sink import (
+    IN_DOUBT,
     RecordRefused,
     SinkChanged,
     SinkOptions,
@@ -92,7 +93,7 @@ class RedisStream:
         self._client: Any = None
         self._script = b""  # The SHA-1 digest of _ADD.
         self.unverified: list[str] = []
-        self._warned = False
+        self._warned = self._in_doubt = False
         self._receipt = Receipt()
         self._acked: Callable[[], str | None]
         self._sent: Sent
@@ -110,7 +111,7 @@ class RedisStream:
         self.close()
         self._key = f"mpq:{source.name}:{source.uuid}"
         self._receipt, self._acked = Receipt.unpack(source.receipt), source.acked
-        self._sent = source.sent
+        self._sent, self._in_doubt = source.sent, source.in_doubt
         try:
             self._client = self._primary.connect(self._key)
             with suppress(errors.ResponseError):  # The name is optional, and may be denied.
@@ -133,7 +134,7 @@ class RedisStream:
             self._check_entries(found, last[1] if last else 0)
         except FAILURES as error:
             if "no such key" in str(error).lower():
-                self._last_id, self._receipt = _NO_ID, Receipt()
+                self._last_id, self._receipt, self._in_doubt = _NO_ID, Receipt(), False
                 return None
             raise sink_error(error, self._primary.reached) from None
         self._last_id = _last_id(found)
@@ -249,17 +250,17 @@ class RedisStream:
         known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
-        if not (intact or self._options.allow_weak):
-            unread = self._count_removed_unread(stream, known) if changed else 0
-            if (unread or before.undecided) and self._acked() != "skip":
-                error = SinkRefused(
-                    f"at least {count(unread or 1, 'item', 'were')} removed from {self._key} "
-                    "without being read and acknowledged by any consumer group, or a group was "
-                    f"reset. {_RECOVERY}. In the future, trim with XTRIM MINID or pass --allow-weak"
-                )
-                error._distrust = before.set_undecided_in  # The next read erases the evidence.
-                raise error
-        self._receipt = now
+        unread = 0
+        if changed and not (intact or self._options.allow_weak):
+            unread = self._count_removed_unread(stream, known)
+        if (unread or (self._in_doubt and not intact)) and self._acked() != "skip":
+            problem = (
+                f"at least {count(unread, 'item', 'were')} removed from {self._key} without being "
+                "read and acknowledged by any consumer group, or a group was reset (trim with "
+                "XTRIM MINID to prevent this)"
+            )
+            raise SinkRefused(f"{problem if unread else IN_DOUBT}. {_RECOVERY}")
+        self._receipt, self._in_doubt = now, False
 
     def _count_removed_unread(self, stream: dict[str, Any], known: Receipt) -> int:
         """Return a lower bound on the removed entries after `known` that no group has processed.

@@ -17,10 +17,10 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 Sent = Callable[[int, int], Sequence[Span]]
 """The type of `Source.sent`."""
 
-DELETED_MODULUS = 1 << 16
+DELETED_MODULUS = 1 << 24
 
 _TAG = b"rd2"  # Distinguishes this receipt from the receipts of other sinks.
-_FIELD_BYTES = 6, 6, 6, 2, 1
+_FIELD_BYTES = 6, 6, 6, 3
 _LAYOUT = struct.Struct("".join(f"{size}s" for size in (len(_TAG), *_FIELD_BYTES)))
 
 
@@ -35,8 +35,6 @@ class Receipt(NamedTuple):
     """The sequence number before the first entry. Removals up to this number have been checked."""
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo DELETED_MODULUS."""
-    undecided: int = 0
-    """1 if unread entries were removed and the operator has not yet responded, or else 0."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
@@ -47,11 +45,6 @@ class Receipt(NamedTuple):
         """Return the fields of a receipt or its complement, or zeros if another sink issued it."""
         tag, *fields = _LAYOUT.unpack(max(receipt, ~receipt).to_bytes(_LAYOUT.size))
         return cls(*map(int.from_bytes, fields)) if tag == _TAG else cls()
-
-    def set_undecided_in(self, saved: int) -> int:
-        """Return `saved` with `undecided` set if it encodes this receipt, or else unchanged."""
-        packed, flagged = self.pack(), self._replace(undecided=1).pack()
-        return {packed: flagged, ~packed: ~flagged}.get(saved, saved)
 
     def count_omitted(self, now: Receipt, sent: Sent) -> int:
         """Return a lower bound on the entries that the stream has never had, up to its last id."""

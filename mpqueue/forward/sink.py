@@ -27,6 +27,7 @@ from mpqueue.exceptions import MpqueueError
 from mpqueue.forward.record import Record, Source
 
 GROUP = "mpqueue.sinks"
+IN_DOUBT = "an earlier run found that unread items may have been lost"
 
 _MODULES = {
     "exec": "exec",

@@ -59,6 +59,9 @@ def _check_contents(data: bytes, queue: str, name: str) -> list[Finding]:
             "until it has resent them or counted them as lost"
         )
         findings.append(Finding("warning", name, -1, -1, text))
+    if state.in_doubt:
+        text = f"the sink may have lost unread items; run `mpqueue {name}` to see how to continue"
+        findings.append(Finding("warning", name, -1, -1, text))
     if state.unreported:
         text = (
             f"the sink lost {count(state.unreported, 'item')} that could not be resent; "

@@ -79,6 +79,7 @@ def test_a_redis_trim_is_reported_until_the_operator_responds(
         client.xtrim(key, minid=eighth, approximate=False)
         assert "at least 7 items" in forward_once(server.url, code=7)
         client.xgroup_destroy(key, "g")
+        forward_once(server.url, "--allow-weak", code=7)
         forward_once(server.url, code=7)
         if remedy == "rename":
             client.rename(key, "old")
@@ -86,6 +87,55 @@ def test_a_redis_trim_is_reported_until_the_operator_responds(
         else:
             forward_once(server.url, "--acked=skip")
         forward_once(server.url)
+
+
+def test_a_weak_check_does_not_hide_a_loss(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    forward_once(server.url)
+    with server.client() as client:
+        client.xgroup_create(*client.keys(), "g", "0")
+        client.xtrim(*client.keys(), 1, approximate=False)
+    assert main(["forward", q.path, server.url, "--check", "--allow-weak"]) == 0
+    forward_once(server.url, code=7)
+
+
+@pytest.mark.parametrize("server", ["postgres"], indirect=True)
+def test_dropping_a_truncated_partition_does_not_hide_its_loss(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    forward_once(server.url, "--create")
+    with server.client() as client:
+        client.execute(
+            "ALTER TABLE mpq_message RENAME TO model; "
+            "CREATE TABLE mpq_message (LIKE model INCLUDING ALL) PARTITION BY LIST (seq); "
+            "CREATE TABLE one PARTITION OF mpq_message FOR VALUES IN (1); "
+            "CREATE TABLE rest PARTITION OF mpq_message DEFAULT"
+        )
+        q.put_many([b"1", b"2"])
+        forward_once(server.url)
+        for command in "TRUNCATE one", "DROP TABLE one":
+            client.execute(command)
+            forward_once(server.url, code=7)
+    assert "2 records were possibly lost" in forward_once(server.url, "--acked=resend")
+    forward_once(server.url)
+    assert sorted(row.body for row in server.stored(q.uuid)) == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("server", ["nats"], indirect=True)
+def test_messages_that_vanish_while_a_nats_stream_is_absent_require_a_choice(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put(b"1")
+    forward_once(server.url, "--create")
+    server.call(lambda js: js.update_stream(name="mpq", subjects=["other"]))
+    forward_once(server.url, code=74)
+    server.call(lambda js: js.purge_stream("mpq"))
+    server.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"]))
+    assert "--acked resend" in forward_once(server.url, code=7)
 
 
 def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:

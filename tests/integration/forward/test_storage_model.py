@@ -37,6 +37,7 @@ class Tables(Broker):
     def open(self, source: Source) -> None:
         super().open(source)
         self.receipt, self.acked = source.receipt, source.acked
+        self.in_doubt = source.in_doubt
         self.key = self.server, source.uuid, source.name
 
     def was_replaced(self) -> bool:
@@ -46,7 +47,8 @@ class Tables(Broker):
         return replaced
 
     def last_offset(self) -> tuple[int, int] | None:
-        if self.was_replaced() and self.stream:
+        in_doubt, self.in_doubt = self.in_doubt, False
+        if (self.was_replaced() or in_doubt) and self.stream:
             if (choice := self.acked()) is None:
                 raise SinkRefused("the table was replaced; pass --acked resend")
             if choice == "resend":
@@ -144,6 +146,17 @@ class StorageWorld(World):
         for stream in self.broker.streams_of(server):
             stream[:] = [each._replace(body=GONE, headers={"truncated": "1"}) for each in stream]
 
+    def hide_loss(self) -> None:
+        """Truncate the table, let a run stop because of that, and then erase the evidence."""
+        self.send()
+        tables = self.broker.tables.copy()
+        self.truncate(self.broker.server)
+        with pytest.raises(SinkRefused):
+            Forwarder(self.queue, self.broker, on_warning=len).run(once=True)
+        self.broker.tables = tables
+        self.run()
+        self.truncate(self.broker.server)  # The forwarder has no evidence about other names.
+
     def rewind(self, server: int, writes: int) -> None:
         """Undo a server's last writes, under whichever names they were made."""
         log = self.broker.writes[server]
@@ -189,6 +202,7 @@ def random_events(random: Random) -> Iterator[tuple[Any, ...]]:
         for chance, event in [
             (0.6, ("send", pick(kills))),
             (0.3, ("drain",)),
+            (0.15, ("hide_loss",)),
             (0.1, ("use_backup",)),
             (0.3, ("truncate", pick(servers))),
             (0.2, ("undo_repair", pick([0, 1]), pick(kills))),
@@ -209,6 +223,7 @@ def test_every_item_is_in_the_current_sink_or_counted(events: list[tuple[Any, ..
 AWAY, RENAME = ("go", 1, "orders", "skip"), ("go", 0, "new", "skip")
 BACK, SEND = ("go", 0, "orders", "skip"), ("send",)
 CASES = {
+    "erased evidence": [("hide_loss",)],
     "switch back": [AWAY, SEND, ("truncate", 0), BACK],
     "rename and roll back": [RENAME, SEND, ("rewind", 0, 1000)],
     "rename and undo a repair": [RENAME, SEND, ("undo_repair", 1)],
