@@ -6,7 +6,9 @@ import multiprocessing
 import os
 import signal
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -19,12 +21,27 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 def start(target: Callable[..., None], *args: Any) -> BaseProcess:
     """Fork a child, with SIGINT and SIGTERM masked until it has installed its own handlers."""
     process = multiprocessing.get_context("fork").Process(target=_child, args=(target, args))
+    with _signals_masked():
+        process.start()
+    return process
+
+
+@contextmanager
+def work_directory(prefix: str) -> Iterator[str]:
+    """Yield a temporary directory. A signal during its creation leaves no files behind."""
+    with ExitStack() as stack:
+        with _signals_masked():
+            name = stack.enter_context(tempfile.TemporaryDirectory(prefix=prefix))
+        yield name
+
+
+@contextmanager
+def _signals_masked() -> Iterator[None]:
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
-        process.start()
+        yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-    return process
 
 
 def kill_all() -> None:

@@ -68,7 +68,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Benchmark a new queue, delete it and print the results."""
     load = round(os.getloadavg()[0], 1)
-    with tempfile.TemporaryDirectory(prefix="mpqueue-bench-") as name:
+    with subprocesses.work_directory("mpqueue-bench-") as name:
         path = args.path or str(Path(name) / "queue")
         if queues.exists(path):
             raise exit_codes.UsageError(f"{path} already contains a queue; choose another path")

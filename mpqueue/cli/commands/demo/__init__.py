@@ -65,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
     for file in files:
         if not file.is_file():
             raise exit_codes.UsageError(f"{file} does not exist or is not a regular file")
-    with tempfile.TemporaryDirectory(prefix="mpqueue-demo-") as name:
+    with subprocesses.work_directory("mpqueue-demo-") as name:
         work = Path(name)
         path = args.path or str(work / "queue")
         if queues.exists(path):
