@@ -11,7 +11,6 @@ import argparse
 import os
 import signal
 import sys
-import tempfile
 import time
 from array import array
 from multiprocessing.connection import wait
