@@ -233,10 +233,10 @@ class Forwarder:
             try:
                 if file.state.unreported:
                     self.lost_is_exact = False
-                    records = count(file.state.unreported, "record")
+                    items = count(file.state.unreported, "item")
                     self._warn(
                         f"{self._sink.name}: the previous forwarder failed or was killed after it "
-                        f"found that the sink had lost up to {records}"
+                        f"found that the sink had lost up to {items}"
                     )
                 if events := file.unreported_events():
                     self._warn(
@@ -500,7 +500,7 @@ class Forwarder:
 
     def _note_refusal(self, record: Record, reason: str) -> None:
         self._refusal = reason
-        self._warn(f"{self._sink.name}: record {record.offset[1]}: {reason}")
+        self._warn(f"{self._sink.name}: item {record.offset[1]}: {reason}")
 
     def _reject(self, feed: Feed, reconciler: Reconciler, item: Item[Any]) -> None:
         if feed.sequencer.reject(item, self._refusal):
@@ -520,7 +520,7 @@ class Forwarder:
         try:
             accepted = self._pacer.write(records)
             if accepted < 1:
-                raise SinkUnavailable("the sink accepted no records")
+                raise SinkUnavailable("the sink accepted no items")
         except RecordRefused as error:
             self._note_refusal(records[0], str(error))
             return 0

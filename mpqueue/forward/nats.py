@@ -683,7 +683,7 @@ class NatsSubject:
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():
-            raise SinkChanged("the sink no longer ends with the last record it confirmed")
+            raise SinkChanged("the sink no longer ends with the last item it confirmed")
         accepted = await self._send(batch[:-1] or batch)
         if accepted == len(batch) - 1:
             with contextlib.suppress(RecordRefused):  # The next write reports this record.

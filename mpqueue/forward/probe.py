@@ -55,7 +55,7 @@ _START_OVER = (
 
 _SINK_IS_UNSURE = "the sink may have lost items that were not read"
 _FORMER_NAME = "this concerns the former name {}; if its items were all read, pass --acked skip"
-_FOREIGN = "the sink has a record that is not in the ledger"
+_FOREIGN = "the sink has an item that is not in the ledger"
 _NO_LEDGER = (
     "the `forward` file was deleted or is corrupt, so the items that were sent under a former name "
     "or before a restore, if any, can no longer be checked"
@@ -147,7 +147,7 @@ class Prober:
                 # This queue did not send the sink's last record, so a copy of the queue may have.
                 # If the sink had lost records before that, its offset no longer shows the loss.
                 raise SinkRefused(
-                    f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is not "
+                    f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is not "
                     "in the ledger, so a copy of this queue may have used the sink and hidden a "
                     "loss. Forward with --acked resend under another "
                     "--name, or to another file for a file sink. If the sink has all acked items, "
@@ -167,7 +167,7 @@ class Prober:
             resolved = history.newest_resolved(self._queue)
             if offset_of(resolved)[1] > offset_of(position_of(last))[1]:
                 choice = self._require_choice(
-                    "the queue has acked items that the sink lacks, and no record of whether they "
+                    "the queue has acked items that the sink lacks, and it is unknown whether they "
                     "were forwarded (this is the first run, or the `forward` file was deleted or "
                     "is corrupt)"
                 )
@@ -374,13 +374,13 @@ class Prober:
         else:
             return
         raise SinkRefused(
-            f"{self._queue.path}: the sink has a record {last[0]}:{last[1]}, which is {reason}. "
+            f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is {reason}. "
             f"{_START_OVER}"
         )
 
     def _never_sent(self, offset: Offset) -> SinkRefused:
         return SinkRefused(
-            f"{self._queue.path}: the sink has a record {offset[0]}:{offset[1]}, but this queue "
+            f"{self._queue.path}: the sink has item {offset[0]}:{offset[1]}, but this queue "
             "never sent that item. The queue was replaced by an older copy, or its `forward` file "
             f"was deleted. The items stay queued. {_START_OVER}"
         )

@@ -52,7 +52,7 @@ Before an item is sent, the state file must durably record that the item may hav
 sync records this for later items too, so that most batches need no sync.
 """
 
-_MOVED = "the sink no longer ends with the last record it confirmed"
+_MOVED = "the sink no longer ends with the last item it confirmed"
 _RETAIN = "increase the queue's retain option to keep acked items for resending"
 _NOT_IN_BACKUP = (
     "this queue was restored from a backup, which omits acked items even if retain is set; the "
@@ -434,7 +434,7 @@ class Reconciler(Prober):
         """Warn that `resent` records were sent again."""
         why = "lost" if self.offset_is_exact else "possibly lost"
         why = "missing from the sink" if self._sink_is_new else why
-        self._warn(f"{self._sink.name}: {count(resent, 'record', 'were')} {why} and sent again")
+        self._warn(f"{self._sink.name}: {count(resent, 'item', 'were')} {why} and sent again")
 
     def report_loss(self, lost: int) -> None:
         """Warn that `lost` records were counted as lost since the previous warning."""
@@ -480,12 +480,12 @@ class Reconciler(Prober):
     def _describe_loss(self, lost: int, exact: bool) -> str:
         if self._skips_missing:
             return (
-                f"{self._sink.name}: --acked skip loses at most {count(lost, 'record')} that the "
+                f"{self._sink.name}: --acked skip loses at most {count(lost, 'item')} that the "
                 "previous sink lacked"
             )
         exact &= self.offset_is_exact
         verb = "lacks" if self._sink_is_new else "lost"
         return (
             f"{self._sink.name}: the sink {verb} {'' if exact else 'at most '}"
-            f"{count(lost, 'record')} that could not be resent; {self._advice}"
+            f"{count(lost, 'item')} that could not be resent; {self._advice}"
         )

@@ -205,7 +205,7 @@ def test_items_lost_in_a_broker_rollback_are_resent_or_counted(
     again = len(stored) - 11
     assert 0 < again < 140
     assert stored == [*sorted({*stored} & {*items}), b"next"]
-    assert f"the sink lost {140 - again} records" in stopped
+    assert f"the sink lost {140 - again} items" in stopped
     assert f"{again} resent, {140 - again} lost by the sink" in text
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(broker.url)
 

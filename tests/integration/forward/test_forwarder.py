@@ -586,7 +586,7 @@ def test_skipping_to_a_new_sink_counts_a_known_loss(open_queue: OpenQueue, check
         with pytest.raises(forward.SinkLost):
             run(q, sink, strict=True)
     elsewhere = MemorySink()
-    with pytest.raises(forward.SinkLost, match="at most 90 records that the previous"):
+    with pytest.raises(forward.SinkLost, match="at most 90 items that the previous"):
         run(q, elsewhere, name="other", acked="skip", strict=True)
     assert run(q, elsewhere, name="other", acked="skip").lost == 90
     assert run(q, elsewhere).lost == 0
