@@ -54,7 +54,7 @@ class _Acked(NamedTuple):
 
 
 class _WatchedList(list[T]):
-    """A list that records how many of its elements the longest loop over it has reached."""
+    """A list that records in `reached` the most elements that any one iterator has yielded."""
 
     reached = 0
 

@@ -484,7 +484,9 @@ class RotatingFile:
             return
         if self._on_missing and self.was_deleted():  # No reader can open the original any more.
             undecided, original, intact = True, False, False
-        for _ in range(2):  # A copy can be renamed or compressed during the first search.
+        # Search twice, because the first search can miss a copy that is being renamed or
+        # compressed.
+        for _ in range(2):
             if intact or self._has_complete_copy():
                 # The current file is a new one, even if it starts with the same line.
                 self._lines, self._head = 0, Head()

@@ -83,7 +83,7 @@ def _block_yields(code: CodeType, offset: int, constants: bool) -> bool | None:
 
 
 def follows_yield(instruction: dis.Instruction) -> bool:
-    """Return whether a generator continues at this instruction after it has yielded."""
+    """Return whether this is the instruction at which a generator resumes after a yield."""
     # The low bits of RESUME's argument are 1 after `yield`, 2 after `yield from` and 3 after
     # `await`. See the documentation of the dis module.
     return instruction.opname == "RESUME" and (instruction.arg or 0) & 3 in (1, 2)

@@ -193,7 +193,7 @@ class Decoder(NamedTuple):
 
 
 def decode_body(queue: Any, body: bytes, id: str, seq: int) -> Any:
-    """Decode the stored body of an item that is not in flight with the queue's codec."""
+    """Use the queue's codec to decode the stored body of an item that is not in flight."""
     item = SimpleNamespace(body=body, id=id, seq=seq, settled=True)
     return body if queue._decode is None else queue._decode(item)
 

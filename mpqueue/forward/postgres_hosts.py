@@ -151,8 +151,8 @@ class Hosts:
                 continue
             if other.cluster == own.cluster and other.started != own.started:
                 raise SinkChanged(
-                    f"both {own.address} and {other.address} accept writes, so one of them may "
-                    "discard its rows; stop the former primary, or remove it from the URL"
+                    f"both {own.address} and {other.address} accept writes, so rows may be written "
+                    "to the former primary and lost; stop that server, or remove it from the URL"
                 )
 
     def _probe(self, number: int) -> Server:

@@ -32,9 +32,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print up to -n unacked items, omitting corrupt ones.
+    """Print up to `args.count` unacked items, omitting corrupt ones.
 
-    Return exit code 5 if an item was omitted, 8 if one cannot be decrypted, or 1 if none was found.
+    Return exit code 5 if an item is corrupt, 8 if one cannot be decrypted, or 1 if there are none.
     """
     shown = 0
     code = exit_codes.OK

@@ -174,7 +174,7 @@ def _from_frame(frame: bytes) -> framing.Entry:
     length = int.from_bytes(frame[:4], "little")
     entries = extension.unpack(frame[4 : 4 + length])
     if len(frame) < 4 + length or len(entries.get(layout.EXT_ORIGIN, b"")) not in (0, 32):
-        raise framing.InvalidEntry("is not a full frame as written by `export --frame full`")
+        raise framing.InvalidEntry("is not in the format that `export --frame full` writes")
 
     metadata = framing.Metadata(
         entries.get(layout.EXT_ORIGIN, b""),

@@ -30,7 +30,7 @@ struct delayed_frame {
 struct mpq_delay_index {
     uint64_t epoch, holder, consumer_opens; /* The index is valid while these stay the same. */
     struct mpq_generations files; /* lists the detached segments, if there is no consumer */
-    struct mpq_generations present; /* all segment files; valid if the pass has `listed` set */
+    struct mpq_generations present; /* all segment files; valid only if pass->listed is true */
     uint64_t indexed; /* the position up to which the frames have been read */
     uint64_t ready_from;
     struct delayed_frame *frames; /* in position order; those before `first` are obsolete */

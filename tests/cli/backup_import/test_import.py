@@ -216,9 +216,9 @@ def test_skip_resumes_a_failed_import(run: Run, spool: Path) -> None:
         ("jsonl", b'{"body": "x", "failures": [[0, 1]]}', "not two [time, reason] pairs"),
         ("jsonl", b'{"body": "x", "due_at": "5"}', "due_at that is not a Unix time"),
         ("jsonl", b'{"id": "a:1:2"}', "needs exactly one of body"),
-        ("full", b"\x04\0\0\0\xff\0\0\0", "is not a full frame"),
-        ("full", b"\x02\0\0\0\0\0", "is not a full frame"),
-        ("full", b"\x0c\0\0\0\x08\0\0\0\x03\0\x04\0aaaa", "is not a full frame"),
+        ("full", b"\x04\0\0\0\xff\0\0\0", "is not in the format"),
+        ("full", b"\x02\0\0\0\0\0", "is not in the format"),
+        ("full", b"\x0c\0\0\0\x08\0\0\0\x03\0\x04\0aaaa", "is not in the format"),
     ],
 )
 def test_invalid_input_is_reported_with_a_reason(

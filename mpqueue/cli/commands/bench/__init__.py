@@ -149,7 +149,7 @@ def _measure(path: str, work: Path, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _wait_for(processes: list[BaseProcess], others: list[BaseProcess]) -> None:
-    """Wait for `processes` to exit. Raise WorkerFailed if one of them or of `others` fails."""
+    """Wait for `processes` to exit. Raise WorkerFailed if a process in either list fails."""
     while pending := [process for process in processes if process.exitcode is None]:
         wait([process.sentinel for process in (*pending, *others)])
         subprocesses.check([*processes, *others], "process")
