@@ -381,8 +381,11 @@ class NatsSubject:
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
         return Receipt(seq, repaired, reordered, self._created, running, repairing, removed).pack()
 
+    def _trusted_ids(self) -> set[str]:
+        return self._limits.to_trust(self._running.ids)
+
     def _may_have_lost(self) -> bool:
-        end, running = self._confirmed or _NO_OFFSET, self._limits.to_trust(self._running.ids)
+        end, running = self._confirmed or _NO_OFFSET, self._trusted_ids()
         return may_have_lost(self.receipt, end, running, self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
@@ -417,6 +420,8 @@ class NatsSubject:
         saved = Receipt.unpack(self.receipt)
         if self._may_have_lost():
             await self._running.await_all()  # The server that kept running may answer last.
+        if self._state.consumer_count and not saved.has_survivor(self._trusted_ids()):
+            await self._running.check_consumers(self._request)
         strict = self._may_have_lost()
         corrupt = strict and await self._find_corruption()
         lost = await self._removals.find_loss(
@@ -513,7 +518,7 @@ class NatsSubject:
                 limits.append((_NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = not saved.has_survivor(self._limits.to_trust(self._running.ids))
+        restarted = not saved.has_survivor(self._trusted_ids())
         restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
@@ -678,8 +683,8 @@ class NatsSubject:
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
-        if not has_capacity(self._config, self._state, batch):
-            batch = batch[:1]
+        while len(batch) > 1 and not has_capacity(self._config, self._state, batch):
+            batch = batch[: len(batch) // 2]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.
         if self._confirmed and self.receipt and not await self._confirmed_is_intact():

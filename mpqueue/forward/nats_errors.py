@@ -40,6 +40,8 @@ def count_accepted(responses: Sequence[Any]) -> int:
         if not error and response.get("seq"):  # Only stored messages get a sequence number.
             continue
         text = error.get("description", "a message was not stored")
+        if text in ("maximum bytes exceeded", "maximum messages exceeded"):
+            text = f"the stream is full ({text}); remove processed messages or raise its limit"
         if error.get("err_code") not in _TOO_LARGE:
             raise SinkUnavailable(text)
         if number:

@@ -2,12 +2,13 @@
 
 A missing message may have been lost, or removed normally by a reader or a retention limit. The
 server does not record which. The sink applies one rule: a missing message counts as removed only if
-a server that stores the stream has been running ever since the last check.
+the stream's server, or two of its replicas, have been running ever since the last check. One of
+three replicas is not enough, because the other two can confirm a message without it.
 
 The field `servers` identifies the servers that were running at that check. A server gets a new id
-whenever it starts. After a failover, some servers still have their saved ids. After a power cut or
-a restored disk, none does, and the sink needs other evidence that nothing was lost. Any one of the
-following is enough. If there is none, the operator must choose whether to resend.
+whenever it starts. After a failover, two servers still have their saved ids. After a power cut or
+a restored disk, they do not, and the sink needs other evidence that nothing was lost. Any one of
+the following is enough. If there is none, the operator must choose whether to resend.
 
 - `drained` shows that all confirmed messages had already been removed at the last check.
 - `removed` shows that no message has disappeared from the stream since then.
@@ -80,11 +81,11 @@ class Receipt(NamedTuple):
     """A hash of the confirmed offset if the subject had no messages left, or else 0."""
 
     def has_survivor(self, ids: Iterable[str]) -> bool:
-        """Return whether a server with one of these ids was running when the receipt was made."""
+        """Return whether `ids` includes two of the saved servers, or the only saved one."""
         saved = {
             self.servers >> n * _SERVER_BITS & (1 << _SERVER_BITS) - 1 for n in range(_SERVERS)
-        }
-        return any(_hash(each, _SERVER_BITS) in saved for each in ids)
+        } - {0}
+        return len(saved & {_hash(each, _SERVER_BITS) for each in ids}) >= 1 + (len(saved) > 1)
 
     def pack(self) -> int:
         """Return the receipt as one integer."""

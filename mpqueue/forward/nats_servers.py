@@ -18,7 +18,10 @@ from mpqueue.forward.nats_errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
+_LIST = "CONSUMER.LIST"
 _PING_INTERVAL_S = 1.0
+_LATE_REPLY_S = 0.25
+_REWINDS_CONSUMERS = (2, 15)  # The oldest version that was tested to do so after a rollback.
 _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
 _READS_MAX = 1 << 14
 
@@ -34,7 +37,7 @@ class Servers:
         self._changed = asyncio.Event()
         self._inbox = ""
         self._asked_at = -math.inf
-        self._denied = False
+        self._denied = self._list_denied = False
 
     @property
     def ids(self) -> set[str]:
@@ -53,9 +56,9 @@ class Servers:
     async def refresh(self, cluster: Any) -> None:
         """Ask the servers for their ids. `cluster` describes the replicas, if there are any.
 
-        The first call waits until a majority of the replicas has answered, so that at least one of
-        the known servers is still running after the next failover. Later calls do not wait. They
-        keep the ids current while the replicas are restarted one by one.
+        The first call waits until a majority of the replicas has answered, and briefly for the
+        others, so that two known servers are still running after the next failover. Later calls do
+        not wait. They keep the ids current while the replicas are restarted one by one.
         """
         if cluster is None:
             return
@@ -70,6 +73,8 @@ class Servers:
         await self._client.publish(_PING, b'{"include_unused": true}', reply=self._inbox)
         if first:
             await self._await_replies(len(self._names) // 2 + 1)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.await_all(), _LATE_REPLY_S)
 
     async def await_all(self) -> None:
         """Wait a limited time for the answers that are still outstanding."""
@@ -83,9 +88,31 @@ class Servers:
                 f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
 
+    async def check_consumers(self, request: Callable[..., Awaitable[Any]]) -> None:
+        """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back."""
+        if self.version >= _REWINDS_CONSUMERS:
+            return
+        try:
+            consumers = (await request(_LIST)).get("consumers") or ()
+        except TimeoutError:
+            if self._list_denied:
+                return
+            raise
+        end = (await request("STREAM.INFO"))["state"]["last_seq"]
+        for each in consumers:
+            if each["delivered"]["consumer_seq"] and each["delivered"]["stream_seq"] > end:
+                raise SinkRefused(
+                    f"the stream ends at message {end}, but its consumer {each['name']} has read "
+                    f"up to {each['delivered']['stream_seq']}, so it would skip new messages; "
+                    "delete that consumer and create it again"
+                )
+
     def note_denial(self, error: Exception) -> bool:
-        """Return whether `error` denies permission to ask for the ids. If so, stop asking."""
+        """Return whether `error` denies one of the optional requests of this class."""
         text = str(error).lower()
+        if FORBIDDEN in text and _LIST.lower() in text:
+            self._list_denied = True
+            return True
         denied = FORBIDDEN in text and _PING.lower() in text
         self._denied |= denied
         self._changed.set()

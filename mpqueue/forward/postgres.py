@@ -116,7 +116,8 @@ _MOVE = (
 )
 # The minimum age excludes a session that a connection pooler is just handing to another client.
 _END_ABANDONED = (
-    "SELECT pg_blocking_pids(pid), pg_terminate_backend(pid) FROM pg_stat_activity "
+    "SELECT pg_blocking_pids(pid), wait_event = 'SyncRep', pg_terminate_backend(pid) "
+    "FROM pg_stat_activity "
     "WHERE application_name = current_setting('application_name') AND application_name LIKE %s "
     "AND usename = session_user AND datname = current_database() "
     "AND xact_start < now() - make_interval(secs => %s)"
@@ -142,6 +143,12 @@ _REQUIREMENTS = {
     "AND tgenabled <> 'D')": (
         "has a BEFORE INSERT row trigger, which can divert or change rows; use an AFTER trigger"
     ),
+    "NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid "
+    "WHERE attrelid = c.oid AND c.oid = 'mpq_message'::regclass AND attnum > 0 AND attnotnull "
+    "AND NOT atthasdef AND attidentity = '' AND typdefault IS NULL "
+    "AND attname NOT IN ('queue', 'epoch', 'seq', 'payload', 'headers', 'enqueued_at'))": (
+        "has an extra NOT NULL column without a default, so it rejects every row; add a default"
+    ),
 }
 """The conditions that both tables and all partitions must meet, with the error text for each."""
 # Lists each table that does not meet the requirements, with the index of the first unmet one.
@@ -161,6 +168,11 @@ _VERIFY = (
     "AND epoch = %d AND seq BETWEEN %d AND %d) < %d THEN "
     f"RAISE 'rows are missing' USING ERRCODE = '{_FOUND_DISCARDED}'; END IF; END $$"
 ).encode()
+_NO_STANDBY = "no synchronous standby has confirmed the last commit; check pg_stat_replication"
+_TRIGGERS = (
+    "SELECT 1 FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND (tgrelid = "
+    "'mpq_message'::regclass OR tgrelid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
+)
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
 # The file number of mpq_message, or NULL if the table was never truncated or rewritten.
 _FILE = "nullif(pg_relation_filenode('mpq_message'), 'mpq_message'::regclass::oid)"
@@ -283,6 +295,8 @@ class PostgresTables:
                 application_name=f"{prefix} {source.name}",
                 **self._hosts.primary_first(),
             )
+        self._unreplicated = False
+        self._session.add_notice_handler(self._note_notice)
         self._watchdog = Watchdog(self._session.fileno(), self._options.timeout_s)
         with self._errors(), self._watchdog.limit():
             self._end_abandoned_sessions(prefix)
@@ -303,6 +317,19 @@ class PostgresTables:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
                 )
+            if self._session.execute(_TRIGGERS).rowcount:
+                self._unverified.append("whether a trigger on mpq_message deletes earlier rows")
+        self._require_replicated()
+
+    def _note_notice(self, notice: errors.Diagnostic) -> None:
+        # A commit succeeds with only a warning if its wait for a standby is canceled.
+        warning = notice.severity_nonlocalized == "WARNING"
+        self._unreplicated |= warning and notice.source_function == "SyncRepWaitForLSN"
+
+    def _require_replicated(self) -> None:
+        """Raise if a commit did not wait for the standby. The commit in `open()` will wait."""
+        if self._unreplicated:
+            raise SinkUnavailable(_NO_STANDBY)
 
     def _end_abandoned_sessions(self, prefix: str) -> None:
         """Terminate the transactions that earlier connections of this queue have left running.
@@ -312,7 +339,9 @@ class PostgresTables:
         """
         with suppress(errors.ProgrammingError, errors.NotSupportedError):
             values = [f"{prefix}%", self._options.timeout_s / 2]
-            for blockers, _ in self._session.execute(_END_ABANDONED, values):
+            for blockers, replicating, _ in self._session.execute(_END_ABANDONED, values):
+                if replicating:
+                    self._options.on_warning(f"{self.name}: {_NO_STANDBY}")
                 if blockers:
                     self._options.on_warning(
                         f"{self.name}: the last request waited for a lock that server process "
@@ -478,6 +507,7 @@ class PostgresTables:
                             # Repeat the write with no rows. If that fails too, the row was not the
                             # cause, and the error propagates.
                             self._copy([], set())
+                            self._check_tables()
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
@@ -559,6 +589,7 @@ class PostgresTables:
                     "--allow-weak if it stores the rows elsewhere"
                 ) from None
             raise
+        self._require_replicated()
         self._offset = offset
         if absent and self._options.allow_weak and not self._warned:
             self._warned = True

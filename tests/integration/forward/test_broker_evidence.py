@@ -138,6 +138,41 @@ def test_messages_that_vanish_while_a_nats_stream_is_absent_require_a_choice(
     assert "--acked resend" in forward_once(server.url, code=7)
 
 
+@pytest.mark.parametrize("server", ["postgres"], indirect=True)
+def test_a_column_that_rejects_every_row_causes_no_dead_letters(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    q.put_many([b"1", b"2"])
+    change = "DELETE FROM mpq_message; ALTER TABLE mpq_message ADD tenant int NOT NULL"
+    with server.client() as client, after_the_first_batch(lambda: client.execute(change)):
+        assert "add a default" in forward_once(server.url, "--create", "--batch=1", code=7)
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
+@pytest.mark.parametrize("server", ["nats"], indirect=True)
+def test_a_nats_consumer_that_would_skip_messages_is_refused(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    """The position is simulated, because only some versions keep it after a rollback."""
+    from mpqueue.forward import nats, nats_servers
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        for consumer in response.get("consumers", ()):
+            consumer["delivered"] = {"consumer_seq": 5, "stream_seq": 5}
+        return response
+
+    original = nats.NatsSubject._request
+    open_queue().put(b"1")
+    server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))
+    server.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+    with mock.patch.object(nats_servers, "_REWINDS_CONSUMERS", (99,)):
+        with mock.patch.object(nats.NatsSubject, "_request", request):
+            assert "would skip new messages" in forward_once(server.url, code=7)
+        assert "1 sent" in forward_once(server.url)
+
+
 def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:
     def sent(after: int, until: int) -> Any:
         return ledger.between_seqs(0, ledger.end, after, until)

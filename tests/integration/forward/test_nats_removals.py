@@ -675,8 +675,8 @@ def test_corruption_that_the_server_finds_only_on_reading_is_detected(
 
 
 @pytest.mark.usefixtures("clustered")
-@pytest.mark.parametrize("restarted", ["ab", "abc"])
-def test_a_purge_in_a_cluster_requires_a_choice_only_if_every_replica_has_restarted(
+@pytest.mark.parametrize("restarted", ["a", "ab"])
+def test_a_purge_in_a_cluster_requires_a_choice_only_if_two_replicas_have_restarted(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restarted: str
 ) -> None:
     """Such a purge cannot be told from a restore after which others refilled the stream."""
@@ -687,8 +687,8 @@ def test_a_purge_in_a_cluster_requires_a_choice_only_if_every_replica_has_restar
         forward_once(nats.url, "--create")
     nats.call(lambda js: js.purge_stream("mpq"))
     with mock.patch.object(Servers, "ids", {n.upper() if n in restarted else n for n in "abc"}):
-        text = forward_once(nats.url, code=7 if restarted == "abc" else 0)
-    assert ("--acked resend" if restarted == "abc" else "0 resent, 0 lost") in text
+        text = forward_once(nats.url, code=7 if restarted == "ab" else 0)
+    assert ("--acked resend" if restarted == "ab" else "0 resent, 0 lost") in text
 
 
 @pytest.mark.usefixtures("clustered")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 from unittest import mock
 
@@ -12,6 +14,7 @@ from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import forwarder
+from mpqueue.forward.nats_receipt import Receipt, hash_servers
 from test_final_checks import RedisPair, after_the_first_batch
 
 __all__ = ["forward_once"]  # a fixture
@@ -61,6 +64,36 @@ def test_a_run_waits_for_a_standby_or_warns(
     with replica_wait(0), postgres.lagging(leader):
         assert "1 standby did not confirm" in forward_once(postgres.url)
         leader.kill()
+
+
+def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    def stall_and_cancel() -> None:
+        stack.enter_context(postgres.lagging(leader))
+        cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        thread.submit(poll, lambda: postgres._value(leader, cancel))
+
+    q, leader = open_queue(), postgres.leader()
+    with leader.client() as client:
+        client.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+    leader.kill()
+    leader.start()
+    poll(lambda: postgres._value(leader, "SELECT sync_state = 'sync' FROM pg_stat_replication"))
+    q.put_many([b"1", b"2"])
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
+        stack.callback(leader.kill)
+        with after_the_first_batch(stall_and_cancel):
+            text = forward_once(
+                postgres.url, "--create", "--batch=1", "--retry-timeout=0s", code=74
+            )
+    assert "no synchronous standby" in text
+    assert len(q) == 1
+
+
+def test_one_of_three_nats_replicas_is_no_proof_that_nothing_was_lost() -> None:
+    receipt = Receipt(1, False, False, 1, hash_servers("abc"))
+    assert [receipt.has_survivor(ids) for ids in ("ab", "abz", "ayz")] == [True, True, False]
 
 
 def test_forwarding_does_not_return_to_a_former_primary(
