@@ -8,6 +8,8 @@ SIGINT or SIGTERM counts as an interruption in two cases:
 - Its handler returns, and is later replaced. asyncio.run() and trio.run() install such a temporary
   handler. It cancels the work, and they raise KeyboardInterrupt afterward.
 
+SIGHUP and SIGQUIT count only in the first case, because they need not request a shutdown.
+
 The functions behind signal.signal() and signal.getsignal() are replaced, so that later handlers are
 wrapped too and the application never sees a wrapper. The count is in
 native/python/checks/interrupts.c.
@@ -26,6 +28,7 @@ from mpqueue._native import interrupts, note_signal
 
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
 _COUNTED = (_signal.SIGINT, _signal.SIGTERM)
+_COUNTED_IF_RAISED = (_signal.SIGHUP, _signal.SIGQUIT)
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -50,7 +53,7 @@ class _Wrapper:
         try:
             self.handler(number, frame)
         except BaseException as error:
-            if number in _COUNTED:
+            if number in _COUNTED or number in _COUNTED_IF_RAISED:
                 note_signal(True)
             # Omit this frame, so that the traceback of Ctrl-C ends in the interrupted code.
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next

@@ -260,3 +260,16 @@ def test_a_loop_in_another_thread_notices_the_signal(run_python: RunPython, spoo
             print(len(q))
         """
     assert run_python(script, spool) == "1\n"
+
+
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGQUIT])
+def test_another_signal_interrupts_work_if_its_handler_raises(open_queue: Any, number: int) -> None:
+    q = open_queue()
+    q.put(b"job")
+    with q.consumer() as consumer:
+        for handler, left in (signal.default_int_handler, 1), (lambda *_: None, 0):
+            previous = signal.signal(number, handler)
+            with consumer.reserve(0), suppress(KeyboardInterrupt):
+                signal.raise_signal(number)
+            signal.signal(number, previous)
+            assert len(q) == left
