@@ -244,8 +244,6 @@ class Deliveries:
         # keeps its failure history.
         jitter = self._options.backoff_jitter * random.random()
         delay = 0.0 if last else self._delays(item)[0] * (1 - jitter)
-        # The queue moves the item to the dead-letter queue during a later reserve, and logs a
-        # warning if that fails.
         outcome = "moving it to the dead-letter queue" if last else _retrying(delay)
         self._monitor.report(f"{describe([item])}: {cause}; {outcome}", details)
         self.begin([item])

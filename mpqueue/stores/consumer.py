@@ -16,7 +16,6 @@ from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown
 from mpqueue._util.interrupts import defer_signals
-from mpqueue._util.log import warn
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts, isolation
 from mpqueue.stores import entry as entries
@@ -28,7 +27,6 @@ from mpqueue.stores.settle import SettleMixin
 
 T = TypeVar("T", default=bytes)
 
-_DEAD_LETTER_RETRY_S = 10.0
 _DISCARD_BATCH = 256  # A small commit needs little space on a full disk.
 
 
@@ -199,16 +197,6 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
         if deliver:
             return self._begin(StoreItem(self, seq, entry, before + 1, delivery), delivery)
         return StoreItem(self, seq, entry, before, None)
-
-    def _retire(self, item: StoreItem[T]) -> None:
-        """Dead-letter an item that has no attempts left, or delay it if there is no space."""
-        try:
-            self._dead_letter(item, "attempts")
-        except NoSpace as error:
-            item._settled = True
-            with self._lock:
-                self._postpone(item.seq, _DEAD_LETTER_RETRY_S)
-            warn("item %d cannot become a dead letter yet: %s", item.seq, error)
 
     def _must_wait(self, seq: int, count: int, deliver: bool) -> bool:
         """Decide whether to defer an item whose last attempt may have crashed the consumer.

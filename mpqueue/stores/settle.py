@@ -14,6 +14,7 @@ from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
 from mpqueue._util import uncommitted
 from mpqueue._util.interrupts import defer_signals
+from mpqueue._util.log import warn
 from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
@@ -21,9 +22,10 @@ from mpqueue.stores.base import Op
 from mpqueue.stores.dedup import hash_of
 from mpqueue.stores.entry import ATTEMPTS, ITEMS, KEYS, key_of
 from mpqueue.stores.in_flight import InFlight
-from mpqueue.stores.item import StoreItem
+from mpqueue.stores.item import Delivery, StoreItem
 
 T = TypeVar("T", default=bytes)
+_DEAD_LETTER_RETRY_S = 10.0
 
 
 class SettleMixin(InFlight[T], Generic[T]):
@@ -206,7 +208,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._postpone(item.seq, delay)
         item._settled = True
         if counted:
-            self._release_exhausted_key(item)
+            self._retire_if_exhausted(item)
 
     @defer_signals()
     def _fail_shared(self, item: StoreItem[T], reason: str) -> None:
@@ -215,15 +217,32 @@ class SettleMixin(InFlight[T], Generic[T]):
             self._record_failure(item.seq, reason)
         self._abandon(item)
         item._settled = True
-        self._release_exhausted_key(item)
+        self._retire_if_exhausted(item)
 
-    def _release_exhausted_key(self, item: StoreItem[T]) -> None:
-        """Release the key of a failed item that will be dead-lettered without another delivery."""
+    def _retire_if_exhausted(self, item: StoreItem[T]) -> None:
+        """Dead-letter a nacked item if it has no attempts left."""
         queue = self.queue
-        final = attempts.exhausted(queue, item.attempts) and item.seq not in queue._unconfirmed
-        if final and (released := self._release_key(item)):
-            with contextlib.suppress(NoSpace):  # Dead-lettering the item repeats the deletion.
+        if not attempts.exhausted(queue, item.attempts) or item.seq in queue._unconfirmed:
+            return
+        # Release the key first, because the move can fail or take place in another thread.
+        if released := self._release_key(item):
+            with contextlib.suppress(NoSpace):
                 queue._commit_or_raise([(key_of(KEYS, released[1]), None)], None)
+        with self._lock:
+            if not self._returned.take(item.seq):
+                return
+            delivery = self._in_flight[item.seq] = Delivery()
+        self._retire(StoreItem(item._consumer, item.seq, item._entry, item.attempts, delivery))
+
+    def _retire(self, item: StoreItem[T]) -> None:
+        """Dead-letter an item that has no attempts left, or delay it if there is no space."""
+        try:
+            self._dead_letter(item, "attempts")
+        except NoSpace as error:
+            item._settled = True
+            with self._lock:
+                self._postpone(item.seq, _DEAD_LETTER_RETRY_S)
+            warn("item %d cannot become a dead letter yet: %s", item.seq, error)
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True

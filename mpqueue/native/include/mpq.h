@@ -570,11 +570,11 @@ enum mpq_nack_cause {
  * it can be called from a finalizer or for a whole batch. */
 MPQ_CHECKED mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                    enum mpq_nack_cause cause, struct mpq_error *error);
-/* Call this after a nack. If the item will be dead-lettered without another delivery, this durably
- * releases the deduplication key in item->ext. Errors are ignored, because dead-lettering releases
- * the key again. May block. */
-void mpq_release_exhausted_key(struct mpq_consumer *consumer, uint64_t seq,
-                               const struct mpq_item_in *item);
+/* Call this after a nack. If the item has no attempts left, this dead-letters it at once. Errors
+ * are ignored, because a later reserve retries the move. Unless `item` is NULL, its deduplication
+ * key is released even if the move fails or another thread performs it. May block. */
+void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
+                                  const struct mpq_item_in *item);
 /* Returns the backoff in nanoseconds after the given number of attempts, or 0 if there is none. If
  * backoff_jitter is set, each call shortens the backoff by a new random amount. */
 uint64_t mpq_backoff(struct mpq_queue *queue, uint32_t attempts);

@@ -7,8 +7,9 @@
  * I3. If an automatic move fails, the item stays unresolved and the move is retried. Later items
  *     are still delivered. In the meantime, the item counts as delayed. A consumer that has called
  *     mpq_keep_order() receives the item again instead.
- * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint() and
- *     mpq_dead_letter(). A move holds dead->mutex, which is acquired before any other lock.
+ * I4. These moves run only in calls that may sleep: mpq_reserve_wait(), mpq_checkpoint(),
+ *     mpq_dead_letter() and mpq_dead_letter_if_exhausted(). A move holds dead->mutex, which is
+ *     acquired before any other lock.
  * I5. The item's deduplication key is durably released before the dead letter exists, so whoever
  *     reads the dead letter can put it again. If the move then fails, the key stays released, which
  *     can cause a duplicate but not a loss. */
@@ -23,6 +24,7 @@
 #include "base/array.h"
 #include "base/error.h"
 #include "shm/handle.h"
+#include "shm/wait.h"
 #include "log/frame.h"
 #include "log/segment_delete.h"
 #include "producer/dedup_file.h"
@@ -284,26 +286,43 @@ static mpq_status move(struct mpq_consumer *consumer, uint64_t seq, const char *
 
 /* ---- items that reached max_attempts */
 
-static mpq_status check_exhausted(struct mpq_consumer *consumer, uint64_t seq, bool *exhausted,
-                                  struct mpq_error *error)
+static mpq_status schedule_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
+                                        bool *exhausted, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     *exhausted = entry != NULL && entry->seq == seq && entry->token == 0 && entry->confirmed &&
                  mpq_attempts_exhausted(consumer, entry->attempts);
+    if (*exhausted && entry->state == MPQ_ENTRY_READY)
+        (void)mpq_dead_letter_schedule(consumer, entry);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;
 }
 
-void mpq_release_exhausted_key(struct mpq_consumer *consumer, uint64_t seq,
-                               const struct mpq_item_in *item)
+/* Makes the current or next reserve retry any move that has failed, and report the failure. */
+static mpq_status pass_to_reserve(struct mpq_consumer *consumer, struct mpq_error *error)
+{
+    MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
+    struct mpq_control *control = consumer->queue->control;
+    if (consumer->dead_letters != NULL)
+        consumer->dead_letters->after_ns = 0;
+    mpq_wake_some(consumer->queue, &control->items_event, &control->items_waiting);
+    MPQ_CONSUMER_UNLOCK(consumer, guard);
+    return status;
+}
+
+void mpq_dead_letter_if_exhausted(struct mpq_consumer *consumer, uint64_t seq,
+                                  const struct mpq_item_in *item)
 {
     struct mpq_error error;
     bool exhausted = false;
-    if (check_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
+    if (schedule_if_exhausted(consumer, seq, &exhausted, &error) != MPQ_OK || !exhausted ||
         mpq_move_enter(consumer, &error) != MPQ_OK)
         return;
-    (void)release_key(consumer, seq, item, &error);
+    if (item != NULL)
+        (void)release_key(consumer, seq, item, &error);
+    (void)mpq_dead_letter_run(consumer);
+    (void)pass_to_reserve(consumer, &error);
     mpq_move_exit(consumer);
 }
 

@@ -170,7 +170,7 @@ def test_full_dead_letter_queue_neither_loses_nor_blocks_items(
     q.put_many([b"first", b"second", b"third", b"good"])
     with q.consumer() as c:
         c.reserve(0).nack()
-        second = c.reserve(0)  # This call dead-letters the first item.
+        second = c.reserve(0)
         assert second.body == b"second"
         q.dead.queue.set_options(capacity=1)
         second.nack()

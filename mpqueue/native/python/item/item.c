@@ -295,7 +295,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
             error_ignore(); /* propagate the block's exception instead */
         self->settled = 1;
         if (failed && !self->rejected) /* item_nack() has not done so */
-            item_release_key(self);
+            item_dead_letter_if_exhausted(self);
         exit_report(self->role, value);
         Py_RETURN_FALSE;
     }

@@ -77,15 +77,17 @@ void item_record_failure(struct item_object *item, PyObject *type, PyObject *val
     Py_XDECREF(text);
 }
 
-void item_release_key(struct item_object *item)
+void item_dead_letter_if_exhausted(struct item_object *item)
 {
-    if (!item->ext || role_check(item->role, NULL) != MPQ_OK ||
-        !mpq_records_failures(item->role->consumer))
+    if (role_check(item->role, NULL) != MPQ_OK || !mpq_records_failures(item->role->consumer))
         return;
-    const struct mpq_item_in in = {.ext = (const uint8_t *)PyBytes_AsString(item->ext),
-                                   .ext_length = (uint16_t)PyBytes_Size(item->ext)};
+    struct mpq_item_in in = {0};
+    if (item->ext) {
+        in.ext = (const uint8_t *)PyBytes_AsString(item->ext);
+        in.ext_length = (uint16_t)PyBytes_Size(item->ext);
+    }
     PyThreadState *thread = PyEval_SaveThread();
-    mpq_release_exhausted_key(item->role->consumer, item->seq, &in);
+    mpq_dead_letter_if_exhausted(item->role->consumer, item->seq, item->ext ? &in : NULL);
     PyEval_RestoreThread(thread);
 }
 
@@ -109,7 +111,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
     if (status == MPQ_OK || status == MPQ_STALE)
         item->settled = 1;
     if (status == MPQ_OK) {
-        item_release_key(item);
+        item_dead_letter_if_exhausted(item);
         return 0;
     }
     error_raise_item(item->role->state, status, &error);

@@ -199,6 +199,19 @@ static void settle_all(struct reserved_object *self, struct settling *settling)
                 settle_add(self, settling, i);
 }
 
+/* Dead-letters the nacked items that have no attempts left. NULL selects every position. */
+static void dead_letter_exhausted(struct reserved_object *self, const Py_ssize_t *positions,
+                                  size_t count)
+{
+    if (role_check(self->role, NULL) != MPQ_OK || !mpq_records_failures(self->role->consumer))
+        return;
+    PyThreadState *thread = PyEval_SaveThread();
+    for (size_t i = 0; i < count; i++)
+        mpq_dead_letter_if_exhausted(self->role->consumer,
+                                     seq_of(self, positions ? (size_t)positions[i] : i), NULL);
+    PyEval_RestoreThread(thread);
+}
+
 static int index_of(struct reserved_object *self, PyObject *object, Py_ssize_t *index)
 {
     if (PyBool_Check(object))
@@ -317,8 +330,10 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     }
     if (settling.count)
         settle_gathered(self, &settling);
-    PyMem_Free(positions);
     self->settled |= whole;
+    if (outcome == OUTCOME_NACK)
+        dead_letter_exhausted(self, positions, whole ? self->count : (size_t)count);
+    PyMem_Free(positions);
     if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
         return -1;
     if (settling.status == MPQ_OK)
@@ -466,6 +481,8 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
                                           PyBytes_AsString(text), (size_t)PyBytes_Size(text), NULL);
         Py_XDECREF(text);
         nack_remaining(self, failed ? OUTCOME_ABANDON : OUTCOME_RELEASE);
+        if (failed)
+            dead_letter_exhausted(self, NULL, self->count);
         Py_RETURN_FALSE;
     }
     const int unfinished =
