@@ -338,7 +338,7 @@ class Forwarder:
             return f"the replicas could not be checked ({error})"
 
     def _report_replication_lag(self, limit: _Limit = nullcontext) -> None:
-        if (self.sent or self.resent or self.skipped) and (lag := self._await_replicas(limit)):
+        if lag := self._await_replicas(limit):
             self._warn(
                 f"{self._sink.name}: the newest items may not survive a failover, because {lag}; "
                 "after a failover, run the forwarder again before the queue's retain period ends"

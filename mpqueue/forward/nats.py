@@ -49,6 +49,7 @@ from mpqueue.forward.nats_errors import (
 )
 from mpqueue.forward.nats_limits import Limits
 from mpqueue.forward.nats_losses import Removals
+from mpqueue.forward.nats_optional import OptionalChecks
 from mpqueue.forward.nats_receipt import (
     Receipt,
     for_stream,
@@ -213,7 +214,7 @@ class NatsSubject:
         self._failures = []
 
         async def on_error(error: Exception) -> None:
-            if self._running.note_denial(error):
+            if self._running.note_denial(error) or self._optional.note_denial(error):
                 return
             self._failures.append(error)
             if FORBIDDEN in str(error).lower():
@@ -225,6 +226,7 @@ class NatsSubject:
 
         self._answered = asyncio.Event()
         self._client = Client()  # Stored first, so that close() cleans up a failed connection.
+        self._optional = OptionalChecks(self._request)
         self._running = Servers(self._client, self._options.timeout_s)
         try:
             await self._client.connect(
@@ -420,8 +422,8 @@ class NatsSubject:
         saved = Receipt.unpack(self.receipt)
         if self._may_have_lost():
             await self._running.await_all()  # The server that kept running may answer last.
-        if self._state.consumer_count and not saved.has_survivor(self._trusted_ids()):
-            await self._running.check_consumers(self._request)
+        if self._state.consumer_count and not self._offset_read:
+            await self._optional.check_consumers(self._running.version, self._options.allow_weak)
         strict = self._may_have_lost()
         corrupt = strict and await self._find_corruption()
         lost = await self._removals.find_loss(
@@ -487,7 +489,7 @@ class NatsSubject:
             contiguous = links[contiguous]
         if last is not None and self._offset(last) > contiguous and not self._readers_remove:
             self._options.on_warning(
-                f"{self.name}: the stream lacks a message that precedes its message {last.seq}; "
+                f"{self.name}: the stream lacks a message before number {last.seq}; "
                 "the missing items will be sent again and arrive out of order"
             )
         if contiguous == _NO_OFFSET:
@@ -683,7 +685,8 @@ class NatsSubject:
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
-        while len(batch) > 1 and not has_capacity(self._config, self._state, batch):
+        free = await self._optional.free_bytes(self._js, self._config.num_replicas)
+        while len(batch) > 1 and not has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
         # Check before every batch, because the stream can be restored from a backup while this
         # connection stays open.

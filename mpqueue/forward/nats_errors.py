@@ -40,8 +40,8 @@ def count_accepted(responses: Sequence[Any]) -> int:
         if not error and response.get("seq"):  # Only stored messages get a sequence number.
             continue
         text = error.get("description", "a message was not stored")
-        if text in ("maximum bytes exceeded", "maximum messages exceeded"):
-            text = f"the stream is full ({text}); remove processed messages or raise its limit"
+        if text.startswith(("maximum bytes", "maximum messages", "resource limits exceeded")):
+            text = f"the stream is full ({text}); remove processed messages or raise the limit"
         if error.get("err_code") not in _TOO_LARGE:
             raise SinkUnavailable(text)
         if number:
@@ -65,6 +65,8 @@ def sink_error(error: Exception, reported: Sequence[Exception] = ()) -> SinkErro
                 f"{text}; permit the user to publish to mpq.> and $JS.API.>, and to subscribe to "
                 "_INBOX.>"
             )
+    if isinstance(error, errors.SecureConnWantedError):
+        return SinkUnavailable("the server does not offer TLS; enable it, or use nats://")
     if isinstance(error, TimeoutError):
         return SinkUnavailable("the server did not respond within --timeout")
     if isinstance(error, js_errors.ServiceUnavailableError):

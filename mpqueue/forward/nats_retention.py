@@ -7,6 +7,7 @@ only if each of its settings has its default value or is known to be safe.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -124,11 +125,15 @@ def _is_safe(config: Mapping[str, Any], name: str, version: tuple[int, ...]) -> 
     return name in _ALWAYS_SAFE
 
 
-def has_capacity(config: api.StreamConfig, state: api.StreamState, batch: Sequence[Record]) -> bool:
+def has_capacity(
+    config: api.StreamConfig, state: api.StreamState, batch: Sequence[Record], free: float
+) -> bool:
     """Return whether the batch fits in the stream with a wide margin for other publishers.
 
-    The result is always True unless the stream rejects new messages at a size or count limit.
+    `free` is the number of bytes that the account can still store, or infinity.
     """
+    if free < math.inf and 4 * sum(map(message_size, batch)) >= free:
+        return False
     bounded = (config.max_bytes or -1) > 0 or (config.max_msgs or -1) > 0
     if not bounded or config.discard != api.DiscardPolicy.NEW:
         return True

@@ -18,10 +18,9 @@ from mpqueue.forward.nats_errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
-_LIST = "CONSUMER.LIST"
 _PING_INTERVAL_S = 1.0
+_CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
-_REWINDS_CONSUMERS = (2, 15)  # The oldest version that was tested to do so after a rollback.
 _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
 _READS_MAX = 1 << 14
 
@@ -34,17 +33,24 @@ class Servers:
         self._reply_timeout_s = timeout_s / 2
         self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
         self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
+        self._stalled: dict[str, int] = {}  # The lag of each replica that is out of contact.
         self._changed = asyncio.Event()
         self._inbox = ""
         self._asked_at = -math.inf
-        self._denied = self._list_denied = False
+        self._denied = False
 
     @property
     def ids(self) -> set[str]:
-        """The ids of the replicas that have answered, or the id of a single server."""
+        """The ids of the replicas that have answered, or the id of a single server.
+
+        A replica that is out of contact with the leader is omitted, because it may lack confirmed
+        messages. However, the majority with the least lag is always included.
+        """
         if not self._names:
             return {self._client._server_info["server_id"]}
-        return {self._replies[name][0] for name in self._names & self._replies.keys()}
+        names = sorted(self._names & self._replies.keys(), key=lambda n: self._stalled.get(n, -1))
+        kept = max(len(self._names) // 2 + 1, sum(name not in self._stalled for name in names))
+        return {self._replies[name][0] for name in names[:kept]}
 
     @property
     def version(self) -> tuple[int, ...]:
@@ -64,6 +70,11 @@ class Servers:
             return
         replicas = cluster.replicas or ()
         self._names = {cluster.leader, *(each.name for each in replicas)}
+        self._stalled = {
+            each.name: each.lag or 0
+            for each in replicas
+            if not (each.current or 0 < (each.active or 0) < _CONTACT_NS)
+        }
         if self._denied or time.monotonic() - self._asked_at < _PING_INTERVAL_S:
             return
         self._asked_at = time.monotonic()
@@ -88,31 +99,9 @@ class Servers:
                 f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
             )
 
-    async def check_consumers(self, request: Callable[..., Awaitable[Any]]) -> None:
-        """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back."""
-        if self.version >= _REWINDS_CONSUMERS:
-            return
-        try:
-            consumers = (await request(_LIST)).get("consumers") or ()
-        except TimeoutError:
-            if self._list_denied:
-                return
-            raise
-        end = (await request("STREAM.INFO"))["state"]["last_seq"]
-        for each in consumers:
-            if each["delivered"]["consumer_seq"] and each["delivered"]["stream_seq"] > end:
-                raise SinkRefused(
-                    f"the stream ends at message {end}, but its consumer {each['name']} has read "
-                    f"up to {each['delivered']['stream_seq']}, so it would skip new messages; "
-                    "delete that consumer and create it again"
-                )
-
     def note_denial(self, error: Exception) -> bool:
-        """Return whether `error` denies one of the optional requests of this class."""
+        """Return whether `error` denies permission to ask for the ids. If so, stop asking."""
         text = str(error).lower()
-        if FORBIDDEN in text and _LIST.lower() in text:
-            self._list_denied = True
-            return True
         denied = FORBIDDEN in text and _PING.lower() in text
         self._denied |= denied
         self._changed.set()
@@ -120,7 +109,7 @@ class Servers:
 
     async def _await_replies(self, wanted: int) -> None:
         async def wait() -> None:
-            while len(self.ids) < wanted and not self._denied:
+            while len(self._names & self._replies.keys()) < wanted and not self._denied:
                 self._changed.clear()
                 await self._changed.wait()
 

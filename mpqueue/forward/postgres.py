@@ -108,6 +108,8 @@ _PLAIN = (
     b"AND (relhastriggers OR relhasrules OR relhassubclass OR relkind <> 'r' "
     b"OR relpersistence <> 'p' OR relam <> 2))"
 )
+# This condition is always true. It makes the server send the warning that _note_notice() needs.
+_SHOW_WARNINGS = "set_config('client_min_messages', 'warning', true) <> ''"
 _MOVE = (
     # At this isolation level, the checks see every change that was made before the lock was taken.
     b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; LOCK ONLY mpq_message IN ROW EXCLUSIVE MODE; "
@@ -125,7 +127,7 @@ _END_ABANDONED = (
 _CLAIM = (
     "INSERT INTO mpq_source AS old (queue, name, host) VALUES (%s, %s, %s) "
     "ON CONFLICT (queue) DO UPDATE SET name = EXCLUDED.name, host = EXCLUDED.host "
-    "WHERE old.name = EXCLUDED.name OR old.epoch = 0"
+    f"WHERE old.name = EXCLUDED.name OR old.epoch = 0 RETURNING {_SHOW_WARNINGS}"
 )
 _REQUIREMENTS = {
     "relkind IN ('r', 'p')": "is not an ordinary or partitioned table; replace it with one",
@@ -605,6 +607,7 @@ class PostgresTables:
         """
         key, name = self._queue.hex.encode(), self._quoted
         condition = b"%b = '%b'" % (self._location_query().encode(), self._location)
+        condition += b" AND " + _SHOW_WARNINGS.encode()
         if self._plain:
             condition += b" AND " + _PLAIN
         move = _MOVE % (*offset, *self._offset, key, name, condition, CHANNEL.encode(), name)

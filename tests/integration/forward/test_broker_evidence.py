@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from brokers import Nats
 from clusters import PostgresPair
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, forward_once, run_server
@@ -155,7 +156,7 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     """The position is simulated, because only some versions keep it after a rollback."""
-    from mpqueue.forward import nats, nats_servers
+    from mpqueue.forward import nats, nats_optional
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
@@ -167,10 +168,40 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     open_queue().put(b"1")
     server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))
     server.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
-    with mock.patch.object(nats_servers, "_REWINDS_CONSUMERS", (99,)):
+    with mock.patch.object(nats_optional, "_REWINDS_CONSUMERS", (99,)):
         with mock.patch.object(nats.NatsSubject, "_request", request):
             assert "would skip new messages" in forward_once(server.url, code=7)
         assert "1 sent" in forward_once(server.url)
+
+
+def test_a_nats_user_must_be_able_to_check_the_consumers(
+    open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rules = "permissions: {publish: {deny: ['$JS.API.INFO', '$JS.API.CONSUMER.LIST.*']}}"
+    user = f"{{user: limited, password: x, {rules}}}, {{user: me, password: x}}"
+    monkeypatch.setattr(Nats, "settings", f"authorization {{users: [{user}]}}")
+    monkeypatch.setattr(Nats, "credentials", "me:x")
+    monkeypatch.setattr("mpqueue.forward.nats_optional._REWINDS_CONSUMERS", (99,))
+    open_queue().put(b"1")
+    for server in run_server("nats"):
+        url = "nats://limited:x@127.0.0.1:" + server.url.rpartition(":")[2]
+        assert "1 sent" in forward_once(url, "--create", "--timeout=1h")
+        server.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
+        assert "CONSUMER.LIST" in forward_once(url, "--timeout=1h", code=7)
+
+
+def test_a_nats_account_limit_does_not_reorder_items(
+    open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    account = "jetstream: {max_file: 100000}, users: [{user: me, password: x}]"
+    monkeypatch.setattr(Nats, "settings", f"accounts {{main {{{account}}}}}")
+    monkeypatch.setattr(Nats, "credentials", "me:x")
+    q = open_queue()
+    q.put_many([b"1", bytes(200_000), b"3", b"4"])
+    for server in run_server("nats"):
+        url = "nats://me:x@127.0.0.1:" + server.url.rpartition(":")[2]
+        assert "is full" in forward_once(url, "--create", "--retry-timeout=0s", code=74)
+        assert [message.body for message in server.stored(q.uuid)] == [b"1"]
 
 
 def test_a_reboot_does_not_hide_entries_that_a_redis_copy_omits() -> None:

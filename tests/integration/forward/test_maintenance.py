@@ -106,7 +106,9 @@ def test_a_tls_url_never_uses_plaintext(
     broker: Broker, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     open_queue().put(b"x")
-    assert "secure" in forward_once(broker.url.replace("nats:", "tls:"), "--create", code=74)
+    assert "does not offer TLS" in forward_once(
+        broker.url.replace("nats:", "tls:"), "--create", code=74
+    )
 
 
 @pytest.mark.parametrize("broker", ["postgres"], indirect=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -63,6 +64,7 @@ def test_a_run_waits_for_a_standby_or_warns(
     q.put(b"2")
     with replica_wait(0), postgres.lagging(leader):
         assert "1 standby did not confirm" in forward_once(postgres.url)
+        assert WARNING in forward_once(postgres.url)
         leader.kill()
 
 
@@ -77,6 +79,7 @@ def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
     q, leader = open_queue(), postgres.leader()
     with leader.client() as client:
         client.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+        client.execute("ALTER SYSTEM SET client_min_messages = error")
     leader.kill()
     leader.start()
     poll(lambda: postgres._value(leader, "SELECT sync_state = 'sync' FROM pg_stat_replication"))
@@ -94,6 +97,18 @@ def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
 def test_one_of_three_nats_replicas_is_no_proof_that_nothing_was_lost() -> None:
     receipt = Receipt(1, False, False, 1, hash_servers("abc"))
     assert [receipt.has_survivor(ids) for ids in ("ab", "abz", "ayz")] == [True, True, False]
+
+
+@pytest.mark.parametrize(("idle_ns", "ids"), [(10**6, "abc"), (10**10, "ab"), (0, "ab")])
+def test_a_nats_replica_that_is_out_of_contact_does_not_count(idle_ns: int, ids: str) -> None:
+    api = pytest.importorskip("nats.js.api")
+    from mpqueue.forward.nats_servers import Servers
+
+    servers = Servers(mock.AsyncMock(new_inbox=str), 1)
+    servers._replies = {name: (name, "2.15.0") for name in "abc"}
+    peers = [{"name": "b", "current": True}, {"name": "c", "active": idle_ns, "lag": 3}]
+    asyncio.run(servers.refresh(api.ClusterInfo.from_response({"leader": "a", "replicas": peers})))
+    assert servers.ids == set(ids)
 
 
 def test_forwarding_does_not_return_to_a_former_primary(

@@ -1,0 +1,81 @@
+"""The checks of the NATS sink that need requests which its user may not be permitted to make."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from mpqueue.forward.nats_errors import FORBIDDEN
+from mpqueue.forward.sink import SinkRefused
+
+_ACCOUNT, _CONSUMERS = "$JS.API.INFO", "CONSUMER.LIST"
+# The oldest version that was tested to rewind its consumers when their stream is rolled back.
+_REWINDS_CONSUMERS = (2, 15)
+
+
+class OptionalChecks:
+    """The optional checks of one connection. `request` sends a request about the stream."""
+
+    def __init__(self, request: Callable[..., Awaitable[Any]]) -> None:
+        self._request = request
+        self._denials: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self._unlimited = False
+
+    def note_denial(self, error: Exception) -> bool:
+        """Return whether `error` denies one of these requests. If so, stop waiting for it."""
+        text = str(error).lower()
+        for name, denial in self._denials.items():
+            if FORBIDDEN in text and name.lower() in text:
+                denial.set()
+                return True
+        return False
+
+    async def check_consumers(self, version: tuple[int, ...], allow_weak: bool) -> None:
+        """Raise SinkRefused if a consumer is beyond the end of a stream that was rolled back.
+
+        Unless `allow_weak` is true, also raise it if the consumers cannot be listed.
+        """
+        if version >= _REWINDS_CONSUMERS:
+            return
+        found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
+        if not (found or allow_weak):
+            raise SinkRefused(
+                "cannot check whether a consumer would skip new messages after a power cut; "
+                f"permit the user to publish to $JS.API.{_CONSUMERS}.*, or pass --allow-weak"
+            )
+        end = (await self._request("STREAM.INFO"))["state"]["last_seq"]
+        for each in found.get("consumers") or ():
+            if each["delivered"]["consumer_seq"] and each["delivered"]["stream_seq"] > end:
+                raise SinkRefused(
+                    f"the stream ends at message {end}, but its consumer {each['name']} has read "
+                    f"up to {each['delivered']['stream_seq']}, so it would skip new messages; "
+                    "delete that consumer and create it again"
+                )
+
+    async def free_bytes(self, js: Any, replicas: int) -> float:
+        """Return the size of the messages that the account can still store, or infinity."""
+        if self._unlimited:
+            return math.inf
+        found = await self._unless_denied(
+            _ACCOUNT, lambda: js._api_request(_ACCOUNT, timeout=js._timeout)
+        )
+        found = found.get("tiers", {}).get(f"R{replicas}", found)
+        limit = found.get("limits", {}).get("max_storage", -1)
+        self._unlimited = limit <= 0
+        return math.inf if self._unlimited else (limit - found["storage"]) / replicas
+
+    async def _unless_denied(self, name: str, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the response to a request, or {} if it is denied and so gets no response."""
+        if self._denials[name].is_set():
+            return {}
+        response = asyncio.ensure_future(send())
+        denial = asyncio.ensure_future(self._denials[name].wait())
+        try:
+            await asyncio.wait([response, denial], return_when=asyncio.FIRST_COMPLETED)
+            return response.result() if response.done() else {}
+        finally:
+            response.cancel()
+            denial.cancel()
