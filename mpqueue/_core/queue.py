@@ -651,7 +651,8 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
         if events & _native.EVENT_DEAD:
             log.warn(
                 "%s: cannot write to the dead-letter queue %s/dead (%s); items past max_attempts "
-                "stay queued and undelivered while the move is retried; run `mpqueue doctor`",
+                "stay queued and undelivered while the move is retried; run `mpqueue doctor`, or "
+                "raise max_attempts and restart the consumer to deliver them again",
                 path,
                 path,
                 dead,

@@ -57,6 +57,7 @@ class InFlight(Generic[T]):
         self._shared_expiry = 0.0
         # The time and reason of each item's first and latest failure.
         self._failures: dict[int, list[tuple[int, bytes]]] = {}
+        self._move_failed = False  # Whether the last exhausted item could not be dead-lettered.
         # The sequence number and `Delivery` object of each item that the application abandoned
         # without settling it.
         self._dropped: deque[tuple[int, Delivery | None]] = deque()

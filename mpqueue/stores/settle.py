@@ -242,7 +242,16 @@ class SettleMixin(InFlight[T], Generic[T]):
             item._settled = True
             with self._lock:
                 self._postpone(item.seq, _DEAD_LETTER_RETRY_S)
-            warn("item %d cannot become a dead letter yet: %s", item.seq, error)
+                reported, self._move_failed = self._move_failed, True
+            if not reported:
+                warn(
+                    "item %d cannot become a dead letter yet: %s. To deliver such items again, "
+                    "reopen the queue with a higher max_attempts",
+                    item.seq,
+                    error,
+                )
+        else:
+            self._move_failed = False
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True

@@ -21,6 +21,7 @@
 #include <sys/mman.h>
 
 #include "base/error.h"
+#include "base/linux.h"
 #include "base/names.h"
 #include "shm/control.h"
 #include "shm/handle.h"
@@ -99,10 +100,29 @@ static int reuse_kept_file(struct mpq_queue *queue, uint64_t bytes, const char *
     return -1;
 }
 
+/* Returns the free space that must remain after a dead-letter queue creates a segment of `bytes`.
+ * A redrive frees space only after it has copied a dead letter into the main queue, which may need
+ * a new segment. The result is enough for the new dead letter, and for any earlier one that fits in
+ * segment_size. It must match for_dead_letter() in doctor/space.py. */
+static uint64_t space_for_redrive(const struct mpq_queue *queue, uint64_t bytes)
+{
+    const uint64_t resolved = mpq_consumer_record_read(queue->control).totals.resolved_bytes;
+    const uint64_t total = mpq_tail_read(queue->control).bytes;
+    const uint64_t backlog = total - mpq_min64(total, resolved);
+    return mpq_max64(bytes, mpq_min64(MPQ_SEGMENT_FIRST + backlog, queue->segment_size));
+}
+
 static mpq_status create_file(struct mpq_queue *queue, uint64_t bytes, const char *name, int *out,
                               struct mpq_error *error)
 {
     mpq_io *io = queue->io;
+    const uint64_t reserve = queue->stores_dead_letters ? space_for_redrive(queue, bytes) : 0;
+    if (reserve != 0 && mpq_filesystem_free_bytes(io, mpq_dir_fd(queue)) < bytes + reserve) {
+        errno = ENOSPC;
+        return mpq_fail_errno(
+            error, "%s: cannot allocate a segment of %llu bytes and leave %llu bytes for a redrive",
+            queue->path, (unsigned long long)bytes, (unsigned long long)reserve);
+    }
     int fd = io->open(io, mpq_dir_fd(queue), name, O_RDWR | O_CREAT | O_EXCL, 0600);
     if (fd < 0)
         return mpq_fail_errno(error, "%s: cannot create a segment file", queue->path);

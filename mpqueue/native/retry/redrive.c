@@ -89,9 +89,11 @@ static mpq_status send(struct mpq_queue *to, const struct copies *copies,
     *count = count_fitting(to, copies);
     mpq_status status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call,
                                       &seq, &ticket, error);
-    if (status == MPQ_FULL && *count > 1) { /* Another producer took the space. */
-        *count = 1;
-        status = mpq_put_moved(to, copies->in, 1, call, &seq, &ticket, error);
+    /* Another producer may have taken the space, or the disk may have room for fewer items. */
+    while ((status == MPQ_FULL || status == MPQ_NO_SPACE) && *count > 1) {
+        *count = status == MPQ_FULL ? 1 : *count / 2;
+        status = mpq_put_moved(to, copies->in, *count, *count > 1 ? &nonblocking : call, &seq,
+                               &ticket, error);
     }
     if (status != MPQ_OK && status != MPQ_FLUSH)
         return status;

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -216,6 +218,54 @@ def test_small_moves_need_little_space(path: Path, monkeypatch: pytest.MonkeyPat
         c.reserve().dead_letter("bad")
         assert q.dead.redrive() == 2
         assert [item.body for item in c.drain(ack="on_read")] == [b"third", b"first", b"second"]
+
+
+def test_dead_letters_leave_space_for_a_redrive(path: Path) -> None:
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        q.put_many([bytes(300_000)] + [bytes(40_000)] * 150)
+        with pytest.raises(mpqueue.NoSpace):
+            while item := c.reserve(0):
+                item.dead_letter("bad")
+        assert shutil.disk_usage(path).free > 320_000  # The largest dead letter still fits.
+        item.ack()
+        while c.take(0):
+            pass
+        letters = len(q.dead)
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        while len(q.dead):
+            with contextlib.suppress(mpqueue.NoSpace):
+                q.dead.redrive()
+            assert len(q)
+            while c.take(0):
+                letters -= 1
+            c.checkpoint()
+        assert letters == 0
+
+
+def test_a_redrive_moves_the_dead_letters_that_fit(path: Path) -> None:
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        q.put_many([bytes(40_000)] * 30)
+        while item := c.reserve(0):
+            item.dead_letter("bad")
+        limit(path, size=200_000)
+        with pytest.raises(mpqueue.NoSpace):
+            q.dead.redrive()
+        assert 0 < len(q) == 30 - len(q.dead)
+
+
+def test_raising_max_attempts_recovers_a_blocked_item(
+    path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with mpqueue.Queue(path, max_attempts=1) as q, q.consumer() as c:
+        q.put(b"bad")
+        limit(path, size=0)
+        c.reserve().nack()
+        assert c.reserve(0) is None
+    assert "raise max_attempts" in caplog.text
+    (command,) = re.findall("`(.*?)`", findings(path, "blocked"))
+    assert main(shlex.split(command)[1:]) == 0
+    with mpqueue.Queue(path) as q, q.consumer() as c:
+        assert c.take(30).body == b"bad"
 
 
 def test_a_tiny_max_bytes_is_not_suggested(path: Path) -> None:

@@ -258,3 +258,13 @@ def test_slow_suspects_take_turns_with_other_items(clock: Clock) -> None:
         assert consumer.take(0).body == b"2"
         clock.ahead += 4
         assert [consumer.take(0).body for _ in range(2)] == [b"1", b"3"]
+
+
+def test_blocked_dead_letters_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+    store = FullStore()
+    with StoreQueue(store, max_attempts=1) as queue, queue.consumer() as consumer:
+        queue.put_many([b"bad"] * 3)
+        store.full = True
+        for _ in range(3):
+            consumer.reserve(0).nack()
+    assert caplog.text.count("cannot become") == caplog.text.count("higher max_attempts") == 1

@@ -124,7 +124,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
     waiting = _awaiting_dead_letter(view)
     if not (path / "meta").exists():  # If the file was lost, _files() reports that.
         if waiting is not None:
-            yield _stuck_item(view, waiting, room=0)
+            yield _stuck_item(view, waiting, room=0, backlog=0)
         return
     counts = verify_sample(path)[0].counts
     with inspect(path) as letters:
@@ -137,7 +137,7 @@ def _dead_letters(view: Inspection) -> Iterator[Advice]:
         control = letters.source.control
         room = 0 if control is None else allocated_free_bytes(control)
     if waiting is not None and not problems:
-        yield _stuck_item(view, waiting, room)
+        yield _stuck_item(view, waiting, room, counts.backlog_bytes)
     for text in problems:
         yield Advice("warning", "blocked", f"{cannot_store}: {text}")
     number = counts.ready
@@ -158,19 +158,23 @@ def _awaiting_dead_letter(view: Inspection) -> QueueRecord | None:
     return item if item is not None and item.seq == seq else None
 
 
-def _stuck_item(view: Inspection, item: QueueRecord, room: int) -> Advice:
+def _stuck_item(view: Inspection, item: QueueRecord, room: int, backlog: int) -> Advice:
     """Explain why `item` has not been dead-lettered yet.
 
-    `room` is the number of unused bytes in the segments of `dead/`.
+    `room` is the number of unused bytes in the segments of `dead/`, and `backlog` is the number of
+    bytes in its dead letters.
     """
     # The dead letter also stores the item's origin, the reason and the failure history.
     frame = len(item.body) + sum(map(len, item.extension.values())) + _DEAD_LETTER_METADATA
     name = f"item {item_name(item.id)}"
     if frame > room:
-        need = space.for_dead_letter(view, frame)
+        need = space.for_dead_letter(view, frame, backlog)
         if cause := space.shortage(view.path, need) or blockage.try_allocation(
             view.path, need.size
         ):
+            if limit := view.options["max_attempts"]:
+                remedy = blockage.command(view, "set", f"max_attempts={limit + 1}")
+                cause += f", or run {remedy} and restart the consumer to deliver the item again"
             return Advice("warning", "blocked", f"{name} cannot be dead-lettered: {cause}")
     text = f"{name} is waiting for a consumer to dead-letter it; if one is running, check its log"
     return Advice("warning", "dead", text)
@@ -303,7 +307,10 @@ def _backlog(view: Inspection, report: Report) -> Iterator[Advice]:
         text += f"; the oldest is {human_time(age)} old"
     full = now is not None and sizing.fraction_used(now) >= 0.8
     if full:
-        text += "; the queue is at least 80% full, so puts may soon block or fail"
+        text += (
+            "; the backlog uses at least 80% of the space that the disk and the queue's limits "
+            "allow, so puts may soon block or fail"
+        )
     yield Advice("warning" if full or age > _MAX_AGE_S else "ok", "backlog", text)
     if view.meta.sealed:
         text = f"puts are refused; run {blockage.command(view, 'seal', '--undo')} to allow them"

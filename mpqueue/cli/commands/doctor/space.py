@@ -82,17 +82,21 @@ def for_opening(view: Inspection) -> Need:
     return need
 
 
-def for_dead_letter(view: Inspection, frame_bytes: int) -> Need:
+def for_dead_letter(view: Inspection, frame_bytes: int, backlog_bytes: int) -> Need:
     """Return the free space needed to store one dead letter.
 
-    This covers a new segment and any files of the dead-letter queue that do not exist yet.
+    This covers a new segment and any files of the dead-letter queue that do not exist yet. It also
+    covers the space left for a redrive, which depends on that queue's `backlog_bytes`.
     """
     path = view.path / "dead"
     need = _for_files(view, path, 0).plus(Need(_OVERHEAD, not path.exists()))
     if not (path / "meta").exists():
         need = need.plus(Need((view.path / "meta").stat().st_size, 1))
     # Like a put into an empty queue, a dead letter may use the smallest segment.
-    return need.plus(for_segment(view.options["segment_size"], frame_bytes, empty=True))
+    segment_size = view.options["segment_size"]
+    segment = for_segment(segment_size, frame_bytes, empty=True)
+    redrive = max(segment.size, min(layout.SEGMENT_FIRST + backlog_bytes, segment_size))
+    return need.plus(segment).plus(Need(redrive))
 
 
 def _for_files(view: Inspection, path: Path, key_window: int) -> Need:
