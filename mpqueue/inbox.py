@@ -186,10 +186,14 @@ class Inbox:
                 )
         fresh: dict[str, Item[T]] = {}
         try:
-            if any(item.settled for item in held):
+            if ended := [item for item in held if item.settled]:
                 raise TransactionError(
                     "an item is already settled; pass only reserved items. To use several inboxes "
                     "for one item, put their blocks inside `with item:`"
+                    if ended[0]._acked
+                    else f"item {ended[0].seq} is already settled. If its once() block failed, "
+                    "that block has already nacked the item, which will be redelivered if it has "
+                    "attempts left; process the next delivery instead of retrying this one"
                 )
             self._collect_enclosed()
             if len(self._acked) >= _PRUNE_EVERY:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Self
 
 from mpqueue import _native
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._core.stall import Stall
 from mpqueue._sinks import database as _database
 from mpqueue._sinks.database import Connection, Database, TransactionError, WeakDurability
@@ -69,8 +69,10 @@ _INCOMPLETE = {
 # first formats the row with the writer's privileges, because to_json() can run user-defined casts.
 # Its SET clauses prevent the writer's settings from rounding or reformatting values. A trigger
 # without an argument was installed by an earlier version, and no second trigger follows it.
+# lc_monetary is taken from the caller of watch(), because it also determines the scale of `money`.
 _FORMAT_CHANGE = """() RETURNS trigger LANGUAGE plpgsql
-SET extra_float_digits = 3 SET bytea_output = hex AS $$
+SET extra_float_digits = 3 SET bytea_output = hex SET DateStyle = ISO
+SET IntervalStyle = postgres SET lc_monetary FROM CURRENT AS $$
 DECLARE change text := CASE TG_OP
   WHEN 'UPDATE' THEN json_build_object(
     'op', 'update', 'table', TG_TABLE_NAME, 'row', to_json(NEW), 'old', to_json(OLD))
@@ -511,7 +513,7 @@ class Relay:
 
     Raises:
         BlockingIOError: Another relay is running.
-        TypeError: The connection type is not supported.
+        TypeError: The connection type is not supported, or `queue` is not a `Queue`.
         ValueError: An argument is invalid, the queue is encrypted, or `table` has no schema and
             exists only in a PostgreSQL schema that is not on the connection's search_path.
 
@@ -537,6 +539,7 @@ class Relay:
         batch: int = 100,
         wait: float = 0.0,
     ) -> None:
+        require_queue(queue)
         if not batch >= 1:
             raise ValueError(f"batch must be at least 1, not {batch}")
         _check("wait", wait)

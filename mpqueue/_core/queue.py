@@ -684,6 +684,12 @@ class Queue(_native.Queue[T], StdlibMixin[T]):
             )
 
 
+def require_queue(queue: object) -> None:
+    """Raise TypeError unless `queue` is a Queue, which a StoreQueue or an AsyncQueue is not."""
+    if not isinstance(queue, Queue):
+        raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")
+
+
 def _reopen(
     kind: type[Queue[T]], path: str, create: bool, given: dict[str, Any], settings: dict[str, Any]
 ) -> Queue[T]:

@@ -81,7 +81,7 @@ class Deliveries:
         with contextlib.suppress(MpqueueError):
             if self._summary.dead_lettered > self._moved():
                 # next_delay() is called for its side effect: it makes the queue dead-letter the
-                # items that were nacked on their last attempt.
+                # items that have no attempts left and have not been moved yet.
                 self.consumer.next_delay()
         with contextlib.suppress(MpqueueError):
             # Replace the supervisor's count of dead letters with the queue's. That count includes

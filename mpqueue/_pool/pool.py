@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal
 
 from typing_extensions import TypeVar
 
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._pool.handler import Application
 from mpqueue._pool.monitor import Monitor
 from mpqueue._pool.policy import Policy
@@ -104,8 +104,7 @@ class WorkerPool(Generic[T]):
         max_tasks_per_worker: int | None = None,
         start_method: Literal["fork", "spawn", "forkserver"] | None = None,
     ) -> None:
-        if not isinstance(queue, Queue):
-            raise TypeError(f"queue must be an open mpqueue.Queue, not {type(queue).__name__}")
+        require_queue(queue)
         _check_function("handler", handler)
         if initializer is not None:
             _check_function("initializer", initializer)

@@ -17,7 +17,7 @@ from typing import Any, Generic, Self, Unpack, overload
 from typing_extensions import Buffer, TypeVar
 
 from mpqueue import _native
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.options import PutOptions
 from mpqueue._util import uncommitted
 from mpqueue.aio.consumer import AsyncConsumer
@@ -50,6 +50,7 @@ class AsyncQueue(Generic[T]):
 
     def __init__(self, queue: Queue[T]) -> None:
         """Wrap an open queue and take ownership of it."""
+        require_queue(queue)
         self.queue: Queue[T] = queue
         self._threads = ThreadPool(queue.path)
         self._close_job = CloseJob(self._threads, queue.close)

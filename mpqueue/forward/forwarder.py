@@ -28,7 +28,7 @@ from typing import Any, Literal
 
 from mpqueue._core.consumer import Item
 from mpqueue._core.forward_state import SYNC_S, StateFile
-from mpqueue._core.queue import Queue
+from mpqueue._core.queue import Queue, require_queue
 from mpqueue._model.ledger import offset_of, position_of
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.offsets import Offsets, Sequencer
@@ -152,6 +152,7 @@ class Forwarder:
         trust_backup: bool = False,
         on_warning: Callable[[str], object] | None = None,
     ) -> None:
+        require_queue(queue)
         if not batch >= 1 or not batch_bytes >= 1:
             raise ValueError(f"batch ({batch}) and batch_bytes ({batch_bytes}) must be at least 1")
         if name is not None and not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):

@@ -73,7 +73,7 @@ def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
 
 def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:
     """Return the seconds to wait before retrying an item that has failed `attempts` times."""
-    # Do not delay an item that has no attempts left, so that the next reserve dead-letters it.
+    # Do not delay an item that has no attempts left, so that it can be dead-lettered at once.
     if not queue.backoff or exhausted(queue, attempts):
         return 0.0
     step = queue.backoff[min(attempts, len(queue.backoff)) - 1]

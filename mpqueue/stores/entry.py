@@ -39,6 +39,9 @@ DEDUP_MASK = META + b"\3"
 CODEC = META + b"\4"
 """The store key for the name of the queue's codec."""
 
+NEXT_DEAD = META + b"\5"
+"""The store key for the next dead letter's sequence number, which prevents reuse of a number."""
+
 _RETRY_METADATA = (
     layout.EXT_ATTEMPTS,
     layout.EXT_REASON,
@@ -75,8 +78,12 @@ def seq_of(key: bytes) -> int:
 
 
 def scan(store: Store, prefix: bytes, seq: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yield the sequence numbers and values under a key prefix, starting at `seq`."""
-    while (found := store.seek(key_of(prefix, seq))) and found[0].startswith(prefix):
+    """Yield the sequence numbers and values under a key prefix, starting at `seq`.
+
+    Entries that are appended during the scan are excluded, so that the scan always ends.
+    """
+    last = key_of(prefix, last_seq(store, prefix))
+    while (found := store.seek(key_of(prefix, seq))) and found[0] <= last:
         yield seq_of(found[0]), found[1]
         seq = seq_of(found[0]) + 1
 

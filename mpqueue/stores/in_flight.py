@@ -46,6 +46,7 @@ class InFlight(Generic[T]):
         self.closed = False
         self._pid = os.getpid()
         self._read_seq = queue._oldest  # The lowest sequence number that has not been read yet.
+        self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)

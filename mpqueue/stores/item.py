@@ -67,6 +67,7 @@ class StoreItem(Generic[T]):
         # The value of uncommitted.puts_started() at the delivery, first read or `with` statement.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
+        self._exceptions = 0 if delivery is None else self._count_exceptions()
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
         self._value: tuple[T] | None = None
@@ -267,6 +268,7 @@ class StoreItem(Generic[T]):
 
     def __exit__(self, kind: type[BaseException] | None, error: object, _: object) -> None:
         self._blocks = max(0, self._blocks - 1)  # ExitStack.push() exits without entering.
+        self._consumer._raised_blocks += kind is not None
         if self._settled:
             return
         if kind is None and not self._rejected:
@@ -303,6 +305,9 @@ class StoreItem(Generic[T]):
             else:
                 self.nack(reason=reason)
 
+    def _count_exceptions(self) -> int:
+        return self._consumer._raised_blocks + interrupts()
+
     def __del__(self) -> None:
         if getattr(self, "_settled", True):
             return
@@ -314,7 +319,9 @@ class StoreItem(Generic[T]):
             return
         reported = self._on_drop is not None and self._on_drop(self.seq)
         consumer._abandon(self)
-        if not reported:
+        # Do not warn if an exception may have dropped the item, as with the rest of a batch. A
+        # finalizer cannot see a propagating exception, so check for any since the delivery.
+        if not reported and self._count_exceptions() == self._exceptions:
             warnings.warn(
                 f"{consumer.queue.path}: an item was dropped without ack or nack and will be "
                 "delivered again; use `with item:`, or call item.ack() or item.release()",

@@ -425,6 +425,8 @@ class ProducerMixin(StdlibMixin[T], Generic[T]):
             if hashes:
                 self._note_keys(put, hashes, fresh)
             self._next += put.count
+            if self._prefix == entries.DEAD_LETTERS:
+                put.ops.append((entries.NEXT_DEAD, self._next.to_bytes(8)))
             self._depth += put.count
             if not put.done:
                 self._waiting.append(put)

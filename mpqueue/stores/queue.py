@@ -207,6 +207,11 @@ class StoreQueue(ProducerMixin[T], Generic[T]):
         self._next = entries.last_seq(self.store, prefix) + 1
         if prefix == ITEMS:  # Do not reuse a sequence number that a deduplication key refers to.
             self._next = max(self._next, entries.last_seq(self.store, KEYS) + 1)
+        elif (stored := int.from_bytes(self.store.get(entries.NEXT_DEAD) or b"\1")) >= self._next:
+            self._next = stored
+        else:  # An older version added dead letters without recording the next number.
+            with contextlib.suppress(*NOT_WRITTEN):
+                self.store.commit([(entries.NEXT_DEAD, self._next.to_bytes(8))], False)
         self._written = self._next  # All puts below this number have committed or failed.
         self._oldest = next((seq for seq, _ in entries.scan(self.store, prefix)), self._next)
         self._depth = 0

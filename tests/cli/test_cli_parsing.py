@@ -268,3 +268,9 @@ def test_the_shortcut_for_ordinary_lines_agrees_with_the_general_parser(
     fields = [*line, "body", "body_base64", "codec", "key", "key_base64", "checksum", "other"]
     for changed in (line | body | {field: value} for field in fields for value in values + ids):
         assert outcome(export_format._from_line, changed) == outcome(general, changed), changed
+
+
+def test_invalid_full_frame_is_called_a_frame(tmp_path: Path) -> None:
+    (path := tmp_path / "input").write_bytes(b"\4\0\0\0\xff\0\0\0")
+    with path.open("rb") as file, pytest.raises(exit_codes.UsageError, match="frame 1 "):
+        list(export_format.read(file.fileno(), "full", 100))

@@ -90,7 +90,7 @@ def read(descriptor: int, form: str, max_size: int) -> Iterator[list[framing.Ent
         return framing.read_batches(descriptor, form, max_size)
     if form == "full":
         frames = framing.read_frames(descriptor, form, max_size + EXTENSION_MAX + 4)
-        return framing.parse_batches(frames, _from_frame)
+        return framing.parse_batches(frames, _from_frame, "frame")
     return framing.read_json_lines(descriptor, max_size, _from_line)
 
 

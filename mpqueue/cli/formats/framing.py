@@ -163,7 +163,8 @@ def read_batches(
         batches = _read_split(descriptor, form, max_size, max_size)
     if key_from is None:
         return ([Entry(body, None) for body in batch] for batch in batches)
-    return parse_batches(batches, lambda body: Entry(body, None, _prefix(body, key_from)))
+    unit = "line" if pipe_format.ENDINGS.get(form) == b"\n" else "frame"
+    return parse_batches(batches, lambda body: Entry(body, None, _prefix(body, key_from)), unit)
 
 
 def read_json_lines(
@@ -190,7 +191,7 @@ def parse_json_line(parse: Callable[[Mapping[str, Any]], Entry], line: bytes) ->
 
 
 def parse_batches(
-    batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None]
+    batches: Iterator[list[bytes]], parse: Callable[[bytes], Entry | None], unit: str = "line"
 ) -> Iterator[list[Entry]]:
     """Apply `parse` to each line or frame, and yield the resulting entries in batches.
 
@@ -207,7 +208,9 @@ def parse_batches(
                     entries.append(entry)
             except InvalidEntry as error:
                 yield entries  # The valid entries before the error are still put.
-                raise UsageError(f"line {number} {error}; the lines before it were put") from None
+                raise UsageError(
+                    f"{unit} {number} {error}; the {unit}s before it were put"
+                ) from None
         yield entries
 
 

@@ -453,3 +453,27 @@ def test_an_item_of_another_consumer_is_refused(sqlite: Backend, tmp_path: Path)
             inbox = Inbox(sqlite.connect(), own)
             with pytest.raises(ValueError, match="another consumer"), inbox.once(item):
                 pytest.fail("the block ran")
+
+
+def test_retry_of_a_failed_block_explains_the_nack(sqlite: Backend, q: mpqueue.Queue) -> None:
+    q.put(b"1")
+    with q.consumer() as c, Inbox(sqlite.connect(), c) as inbox, c.reserve() as item:
+        with pytest.raises(LookupError), inbox.once(item):
+            raise LookupError
+        with pytest.raises(TransactionError, match="already nacked"), inbox.once(item):
+            pass
+
+
+def test_dead_letter_after_a_database_error(backend: Backend, q: mpqueue.Queue) -> None:
+    connection = backend.connect()
+    q.put_many([b"1", b"2"])
+    with q.consumer() as c, Inbox(connection, c) as inbox:
+        with pytest.raises(connection.DatabaseError), inbox.once(item := c.reserve()):
+            _effect(connection, item)
+            try:
+                connection.execute("SELECT * FROM missing")
+            except connection.DatabaseError:
+                item.dead_letter()
+                raise
+        _drain(connection, c, inbox)
+    assert (backend.effects(), len(q), len(q.dead)) == ([2], 0, 1)

@@ -86,3 +86,13 @@ def test_sql_ascii_database(server: Server, postgres: Backend, open_queue: OpenQ
         Outbox(connection)
     with q.consumer() as c, pytest.raises(WeakDurability, match="synchronous_commit"):
         Inbox(connection, c)
+
+
+def test_postgres_ignores_the_writers_styles(postgres: Backend, open_queue: OpenQueue) -> None:
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE t (i interval, r daterange)")
+    Outbox(connection).watch("t")
+    connection.execute("SET DateStyle = 'SQL, DMY'; SET IntervalStyle = sql_standard")
+    connection.execute("INSERT INTO t VALUES ('-1 day -2 hours', '[2020-02-01,2020-03-01)')")
+    found = _relayed_row(connection, open_queue())
+    assert found == {"i": "-1 days -02:00:00", "r": "[2020-02-01,2020-03-01)"}

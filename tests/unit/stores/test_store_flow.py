@@ -13,6 +13,9 @@ import pytest
 
 import mpqueue
 from faulty import FaultyStore
+from mpqueue.aio import AsyncQueue
+from mpqueue.forward import Forwarder
+from mpqueue.outbox import Relay
 from mpqueue.stores import MemoryStore, Op, StoreQueue, isolation
 from mpqueue.stores.entry import DEAD_LETTERS, ITEMS
 
@@ -268,3 +271,52 @@ def test_blocked_dead_letters_are_reported_once(caplog: pytest.LogCaptureFixture
         for _ in range(3):
             consumer.reserve(0).nack()
     assert caplog.text.count("cannot become") == caplog.text.count("higher max_attempts") == 1
+
+
+def test_loop_over_dead_letters_excludes_newer_ones() -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        queue.put(b"x")
+        consumer.reserve().dead_letter()
+        letters = iter(queue.dead)
+        queue.dead.redrive([next(letters).seq])
+        consumer.reserve().dead_letter()
+        assert list(letters) == []
+
+
+@pytest.mark.parametrize("older_version", [False, True])
+def test_dead_letter_numbers_are_not_reused(older_version: bool) -> None:
+    store = MemoryStore()
+    for dropped in (1, 0):
+        queue = StoreQueue(store)
+        queue.put(b"x")
+        with queue.consumer() as consumer:
+            consumer.reserve().dead_letter()
+        if older_version:
+            queue.close()
+            store.commit([(b"\0\5", None)], False)
+            queue = StoreQueue(store)
+        with queue:
+            assert queue.dead.drop([1]) == dropped
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])
+def test_exception_drops_the_rest_of_a_batch_silently(
+    error: type[BaseException], recwarn: pytest.WarningsRecorder
+) -> None:
+    with StoreQueue(MemoryStore()) as queue, queue.consumer() as consumer:
+        queue.put_many([b"x"] * 3)
+        with contextlib.suppress(error):
+            for item in consumer.reserve_many(3):
+                with item:
+                    raise error
+        assert not recwarn
+        with pytest.warns(RuntimeWarning, match="dropped without ack"):
+            consumer.reserve()
+
+
+@pytest.mark.parametrize(
+    "use", [AsyncQueue, lambda q: Relay(None, q), lambda q: Forwarder(q, None)]
+)
+def test_apis_that_need_a_queue_reject_a_store(use: Any) -> None:
+    with StoreQueue(MemoryStore()) as queue, pytest.raises(TypeError, match="not StoreQueue"):
+        use(queue)
