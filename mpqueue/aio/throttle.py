@@ -2,15 +2,17 @@
 
 A reserve that finds an item does not suspend its task, so tasks that drain a backlog would delay
 timers and I/O. The limit is shared by all tasks. If each task had its own limit, the length of an
-iteration would grow with the number of tasks.
+iteration would grow with the number of tasks. A time limit applies too, because jobs can be slow.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 
 RESERVES_PER_ITERATION = 100
+_SLICE_S = 0.005  # The default switch interval of Python threads.
 
 
 class Throttle:
@@ -18,6 +20,7 @@ class Throttle:
 
     def __init__(self) -> None:
         self._left = RESERVES_PER_ITERATION
+        self._until = 0.0  # The end of the current time slice, or 0 if none has begun.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -27,12 +30,14 @@ class Throttle:
         If the result is False, the caller must await `wait()` before it continues.
         """
         self._left -= 1
-        return self._left >= 0
+        now = time.monotonic()
+        self._until = self._until or now + _SLICE_S
+        return self._left >= 0 and now < self._until
 
     def reset(self) -> None:
         """Reset the count of calls, unless tasks are waiting. Call this when no item is ready."""
         if not self._waiting:
-            self._left = RESERVES_PER_ITERATION
+            self._left, self._until = RESERVES_PER_ITERATION, 0.0
 
     def wait(self) -> asyncio.Future[None]:
         """Return a future that completes when the caller is admitted."""
@@ -49,7 +54,7 @@ class Throttle:
     def _release(
         self, loop: asyncio.AbstractEventLoop, waiting: deque[asyncio.Future[None]]
     ) -> None:
-        self._left = RESERVES_PER_ITERATION
+        self._left, self._until = RESERVES_PER_ITERATION, time.monotonic() + _SLICE_S
         while waiting and self._left:
             if not (future := waiting.popleft()).done():
                 future.set_result(None)

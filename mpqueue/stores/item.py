@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -274,11 +275,15 @@ class StoreItem(Generic[T]):
         if kind is None and not self._rejected:
             if self._blocks:
                 return
-            canceled = task_cancellations() > self._cancellations and cancellation_is_shutdown()
-            if canceled or interrupts() > self._interrupts:
+            canceled = task_cancellations() > self._cancellations
+            if (canceled and cancellation_is_shutdown()) or interrupts() > self._interrupts:
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
                 # the item without counting an attempt.
                 self._unreserve()
+                return
+            # native/python/checks/block_events.c explains this condition.
+            if canceled and (self.attempts <= 1 or sys.version_info >= (3, 13)):
+                self._consumer._fail_shared(self, "CancelledError")
                 return
             try:
                 uncommitted.refuse_uncommitted(self._puts_started)

@@ -273,3 +273,28 @@ def test_another_signal_interrupts_work_if_its_handler_raises(open_queue: Any, n
                 signal.raise_signal(number)
             signal.signal(number, previous)
             assert len(q) == left
+
+
+@pytest.mark.parametrize("opener", ["mpqueue.Queue(sys.argv[1])", "StoreQueue(MemoryStore())"])
+def test_a_caught_cancellation_causes_a_retry_without_any_signal(
+    run_python: RunPython, spool: Path, opener: str
+) -> None:
+    script = f"""
+        import asyncio, contextlib, sys, mpqueue
+        from mpqueue.stores import MemoryStore, StoreQueue
+
+        async def main():
+            with consumer.reserve(0), contextlib.suppress(asyncio.CancelledError):
+                asyncio.current_task().cancel()
+                await asyncio.Event().wait()
+            print(len(q))
+            with consumer.reserve(0), contextlib.suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(asyncio.sleep("fails"))
+            print(len(q))
+
+        with {opener} as q, q.consumer() as consumer:
+            q.put(b"job")
+            asyncio.run(main())
+        """
+    assert run_python(script, spool) == "1\n0\n"

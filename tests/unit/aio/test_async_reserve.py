@@ -471,3 +471,19 @@ def test_ctrl_c_ends_a_reserve(open_queue: OpenQueue) -> None:
     q.put(b"x")
     with q.consumer() as c, c.reserve() as item:
         assert item.attempts == 1
+
+
+def test_other_tasks_run_between_slow_jobs(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with AsyncQueue(open_queue()) as q, q.consumer() as c:
+            await q.put_many([b"1", b"2"])
+            (await c.reserve()).ack()
+            asyncio.get_running_loop().call_soon((ran := asyncio.Event()).set)
+            (await c.reserve()).ack()
+            assert ran.is_set()
+
+    clock = type("Clock", (), {"monotonic": iter(range(100)).__next__})
+    monkeypatch.setattr("mpqueue.aio.throttle.time", clock, raising=False)
+    asyncio.run(main())

@@ -1,7 +1,7 @@
 /* block_events.c - Detect a `with` block that ended normally although its work is unfinished.
  *
  * The `with` block of an item or a batch normally acks when it ends without an exception. It must
- * not ack if it caught Ctrl-C or the cancellation of its task for a shutdown, or if it started a
+ * not ack if it caught Ctrl-C or the cancellation of its task, or if it started a
  * put that has not finished. To detect these cases, the numbers of interrupts, cancellations and
  * started puts are read when the block begins and compared when it ends.
  *
@@ -66,11 +66,15 @@ struct block_events block_events(struct state *state)
     return (struct block_events){cancellations, interrupts_count(), puts_started};
 }
 
-int block_is_unfinished(struct state *state, struct block_events before)
+int block_is_unfinished(struct state *state, struct block_events before, bool first_attempt)
 {
-    if (interrupts_count() > before.interrupts ||
-        (task_cancellations(state) > before.cancellations && cancellation_is_shutdown()))
-        return 1;
+    const bool canceled = task_cancellations(state) > before.cancellations;
+    if (interrupts_count() > before.interrupts || (canceled && cancellation_is_shutdown()))
+        return BLOCK_INTERRUPTED;
+    /* Before Python 3.13, a TaskGroup whose child fails can leave its parent marked as canceled. A
+     * job that tolerates such a failure must not be retried forever. */
+    if (canceled && (first_attempt || Py_Version >= 0x030D0000))
+        return BLOCK_CANCELED;
     return LIKELY(puts_started == before.puts) ? 0 : refuse_uncommitted(before.puts);
 }
 

@@ -10,10 +10,11 @@ bool may_run_loop(struct state *state);
 /* Returns the current values of the event counters for this thread and asyncio task. Never
  * raises. */
 struct block_events block_events(struct state *state);
-/* Checks a `with` block that ended without an exception. `before` holds the event counts from the
- * start of the block. Returns 0 if the block may ack, 1 if it caught Ctrl-C or a cancellation for a
- * shutdown, or -1 with an exception set if a put that it started is unfinished. */
-int block_is_unfinished(struct state *state, struct block_events before);
+enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
+/* Returns 0 if the block may ack. Returns BLOCK_INTERRUPTED if it caught a request to shut down,
+ * and BLOCK_CANCELED if it caught another cancellation, which counts as a failed attempt. Returns
+ * -1 with an exception set if a put is unfinished. */
+int block_is_unfinished(struct state *state, struct block_events before, bool first_attempt);
 /* The number of Batch.append() calls and asynchronous puts that this process has started. */
 extern unsigned long long puts_started;
 /* Returns -1 with an exception set if the caller has started a put since `puts_started` had the

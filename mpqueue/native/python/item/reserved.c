@@ -486,9 +486,9 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         Py_RETURN_FALSE;
     }
     const int unfinished =
-        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered);
+        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered, false);
     if (unfinished) {
-        nack_remaining(self, OUTCOME_RELEASE);
+        nack_remaining(self, unfinished == BLOCK_CANCELED ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         return unfinished < 0 ? NULL : Py_NewRef(Py_False);
     }
     if (!self->settled && !self->rejected && has_unread_item(self))
