@@ -30,9 +30,9 @@ OIDs repeat across clusters and databases. The table's identity is therefore a h
 database's OID, the cluster's system identifier and the transaction that created the table. The
 transaction distinguishes clusters that were cloned from one image. A standby has the same values.
 
-A repair resets the queue's offset, and in the same transaction stores a random token in an extra
-row of mpq_source. The token is part of the identity, so a standby or backup from before the repair
-counts as another table.
+Whenever the sink accepts a changed table, it stores a random token in an extra row of mpq_source.
+For a resend, the same transaction resets the queue's offset. The token is part of the identity, so
+a standby or backup from before that moment counts as another table.
 
 Both tables are keyed by UUID. The queue's own UUID is used for the first name under which it sends
 records. Any other name is a separate source, with a UUID derived from the queue's UUID and name.
@@ -95,7 +95,7 @@ _TABLES = {
 _RESET_OFFSETS = "UPDATE mpq_source SET epoch = 0, next_seq = 0"
 _RESET = f"{_RESET_OFFSETS} WHERE to_regclass('mpq_message') IS NULL"
 _REPAIR = (
-    f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s) "
+    f"WITH reset AS ({_RESET_OFFSETS} WHERE queue = %s AND %s) "
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, '(repair)', %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
 )
@@ -233,7 +233,7 @@ _REFUSALS = (
     "FATAL: database",
 )
 """Connection errors that retrying cannot fix. They have no SQLSTATE, so their text is matched."""
-_IN_MAINTENANCE = "is not currently accepting connections"
+_IN_MAINTENANCE = re.compile("is not currently accepting connections|is disabled")
 _NO_GREETING = (
     "connection timeout expired",
     "received invalid response",
@@ -288,6 +288,7 @@ class PostgresTables:
         self.close()
         self._source_name, self.receipt, self._acked = source.name, source.receipt, source.acked
         self._decrypted, self._in_doubt = bool(source.decrypted_from), source.in_doubt
+        self._has_sent = source.confirmed is not None
         prefix = f"mpqueue forward {(source.origin_uuid or source.uuid)[-12:]}"
         with self._errors(hidden=self._server_options):
             self._session = connect(
@@ -467,10 +468,12 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
             replaced = self._table_was_replaced(last)
-            if (replaced or self._in_doubt) and epoch and self._must_resend(replaced):
-                self._session.execute(_REPAIR, [self._queue, self._repair_key, uuid.uuid4().hex])
-                epoch = next_seq = 0
-                self._table_was_replaced((0, 0))  # Include the new token in the receipt.
+            if self._in_doubt or (replaced and (epoch or self._has_sent)):
+                if resend := bool(epoch and self._must_resend(replaced)):
+                    epoch = next_seq = 0
+                token = uuid.uuid4().hex
+                self._session.execute(_REPAIR, [self._queue, resend, self._repair_key, token])
+                self._table_was_replaced((epoch, next_seq - 1))  # Add the token to the receipt.
         self._offset, self._in_doubt = (epoch, next_seq), False
         return last if epoch else None
 
@@ -592,7 +595,7 @@ class PostgresTables:
                 ) from None
             raise
         self._require_replicated()
-        self._offset = offset
+        self._offset, self._has_sent = offset, True
         if absent and self._options.allow_weak and not self._warned:
             self._warned = True
             self._options.on_warning(
@@ -678,7 +681,7 @@ class PostgresTables:
             text = _line(error)
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
-            if any(words in text for words in _REFUSALS) and _IN_MAINTENANCE not in text:
+            if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):
                 kind = SinkRefused if "FATAL: database" in text else LoginFailed
                 raise kind(f"{text}; check the URL's user, password and database") from error
             if any(words in text for words in _READ_ONLY):

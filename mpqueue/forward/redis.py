@@ -22,6 +22,7 @@ from typing import Any
 
 from redis import exceptions as errors
 
+from mpqueue import _native
 from mpqueue._model.ledger import offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
@@ -99,6 +100,7 @@ class RedisStream:
         self._sent: Sent
         self._key = self._rollback_risk = ""
         self._last_id = _NO_ID
+        self._server = 0  # See Receipt.server.
         self._body_max, self._size_setting = 0, ""
 
     @property
@@ -134,7 +136,9 @@ class RedisStream:
             self._check_entries(found, last[1] if last else 0)
         except FAILURES as error:
             if "no such key" in str(error).lower():
-                self._last_id, self._receipt, self._in_doubt = _NO_ID, Receipt(), False
+                repaired = self._in_doubt or self._receipt.server
+                self._receipt = Receipt(server=self._server if repaired else 0)
+                self._last_id, self._in_doubt = _NO_ID, False
                 return None
             raise sink_error(error, self._primary.reached) from None
         self._last_id = _last_id(found)
@@ -250,6 +254,10 @@ class RedisStream:
         known = Receipt() if now.seq < before.seq or trimmed < before.trimmed else before
         intact = stream.get("entries-added") == stream["length"]
         changed = (known.trimmed, known.deleted) != (trimmed, now.deleted)
+        if changed and not intact and before.server not in (0, self._server):
+            self._in_doubt = True  # This may be the damaged stream again.
+        elif before.server:
+            now = now._replace(server=self._server)
         unread = 0
         if changed and not (intact or self._options.allow_weak):
             unread = self._count_removed_unread(stream, known)
@@ -367,6 +375,7 @@ class RedisStream:
         with _if_permitted():
             info = self._client.info()  # Managed servers often forbid CONFIG but allow INFO.
         self._check_role(info)
+        self._server = _native.xxh64(str(info.get("run_id")).encode()) >> 48 or 1
         self._rollback_risk = ""
         replicated = info.get("connected_slaves") or info.get("repl_backlog_active")
         if replicated or self._primary.topology in ("sentinel", "cluster"):

@@ -17,10 +17,10 @@ from mpqueue._model.ledger import Kind, Span, offset_of
 Sent = Callable[[int, int], Sequence[Span]]
 """The type of `Source.sent`."""
 
-DELETED_MODULUS = 1 << 24
+DELETED_MODULUS = 1 << 16
 
-_TAG = b"rd2"  # Distinguishes this receipt from the receipts of other sinks.
-_FIELD_BYTES = 6, 6, 6, 3
+_TAG = b"rd3"  # Distinguishes this receipt from the receipts of other sinks.
+_FIELD_BYTES = 6, 5, 6, 2, 2
 _LAYOUT = struct.Struct("".join(f"{size}s" for size in (len(_TAG), *_FIELD_BYTES)))
 
 
@@ -35,6 +35,9 @@ class Receipt(NamedTuple):
     """The sequence number before the first entry. Removals up to this number have been checked."""
     deleted: int = 0
     """The highest sequence number that XDEL has removed, modulo DELETED_MODULUS."""
+    server: int = 0
+    """A nonzero hash of the server's run ID if this stream replaced a damaged one, or else 0. A
+    failover or a restart can restore the damaged stream, whose counters may be the same."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""

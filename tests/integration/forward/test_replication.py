@@ -94,6 +94,47 @@ def test_a_canceled_wait_for_a_synchronous_standby_is_not_a_confirmation(
     assert len(q) == 1
 
 
+@pytest.mark.parametrize("remedy", ["restore", "reset"])
+def test_a_promotion_does_not_silently_undo_a_repair(
+    postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, remedy: str
+) -> None:
+    open_queue().put(b"1")
+    leader = postgres.leader()
+    forward_once(postgres.url, "--create")
+    with leader.client() as client:
+        client.execute("CREATE TABLE dump AS TABLE mpq_message; TRUNCATE mpq_message")
+        forward_once(postgres.url, code=7)
+        poll(lambda: postgres._value(postgres.nodes[0], "SELECT to_regclass('dump')"))
+        with postgres.lagging(leader), replica_wait(0):
+            restore = "INSERT INTO mpq_message TABLE dump"
+            client.execute(restore if remedy == "restore" else "DELETE FROM mpq_source")
+            forward_once(postgres.url, "--acked=skip")
+            forward_once(postgres.url)
+    leader.kill()
+    postgres.fail_over(leader)
+    forward_once(postgres.url, code=7)
+
+
+def test_a_redis_failover_does_not_silently_undo_a_repair(
+    redis: Any, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put_many([b"1", b"2"])
+    forward_once(redis.old.url)
+    with redis.old.client() as client:
+        (key,) = client.keys()
+        client.xgroup_create(key, "g", "0")
+        client.xtrim(key, 1, approximate=False)
+        forward_once(redis.old.url, code=7)
+        client.xgroup_destroy(key, "g")
+        poll(lambda: client.wait(1, 100))
+        redis.new.run("REPLICAOF", "NO", "ONE")
+        client.rename(key, "damaged")
+    assert "2 resent" in forward_once(redis.old.url)
+    forward_once(redis.new.url, code=7)
+    forward_once(redis.new.url, "--acked=skip")
+    forward_once(redis.new.url)
+
+
 def test_one_of_three_nats_replicas_is_no_proof_that_nothing_was_lost() -> None:
     receipt = Receipt(1, False, False, 1, hash_servers("abc"))
     assert [receipt.has_survivor(ids) for ids in ("ab", "abz", "ayz")] == [True, True, False]

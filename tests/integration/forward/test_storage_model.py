@@ -53,8 +53,8 @@ class Tables(Broker):
                 raise SinkRefused("the table was replaced; pass --acked resend")
             if choice == "resend":
                 self.stream.clear()
-                self.tokens[self.key] = uuid4().bytes
-                self.was_replaced()
+            self.tokens[self.key] = uuid4().bytes
+            self.was_replaced()
         return super().last_offset()
 
     def write(self, batch: Sequence[Record]) -> int:
