@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 _FLOCK = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length and pid.
 _SYS_CLOSE_RANGE, _CLOSE_RANGE_UNSHARE = 436, 2  # The same on every architecture.
+TCP_ESTABLISHED, TCP_CLOSED, TCP_CLOSE_WAIT = 1, 7, 8
 
 
 class Process(NamedTuple):
@@ -171,6 +172,20 @@ def pipe_size(descriptor: int) -> int:
 def unread_bytes(descriptor: int) -> int:
     """Return the number of bytes that are waiting to be read from a pipe or a socket."""
     return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))[0])
+
+
+def unacknowledged_bytes(descriptor: int) -> int:
+    """Return the number of bytes written to a TCP socket that the peer has not acknowledged."""
+    return int(struct.unpack("i", fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))[0])
+
+
+def tcp_state(sock: Any) -> int | None:
+    """Return the state of a connection, or None if `sock` is not an open TCP socket."""
+    ipproto_tcp, tcp_info = 6, 11
+    try:
+        return int(sock.getsockopt(ipproto_tcp, tcp_info, 1)[0])
+    except (AttributeError, OSError):
+        return None
 
 
 def grow_pipe(descriptor: int, size: int) -> None:

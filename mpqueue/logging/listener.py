@@ -259,7 +259,7 @@ class QueueListener(logging.handlers.QueueListener):
         for item, attempt in self._batch:
             if attempt.errors or not flushed.issuperset(attempt.buffered):
                 written = attempt.written | flushed.intersection(attempt.buffered)
-                incomplete.append((item, written, attempt.errors))
+                incomplete.append((item, written, attempt))
             else:
                 complete.append(item)
                 self._previous_failed = False
@@ -277,16 +277,14 @@ class QueueListener(logging.handlers.QueueListener):
         while self._batch:
             self._batch.pop()[0]._unreserve()
 
-    def _retry(
-        self, item: mpqueue.Item, written: frozenset[int], errors: list[BaseException]
-    ) -> bool:
+    def _retry(self, item: mpqueue.Item, written: frozenset[int], attempt: watch.Attempt) -> bool:
         """Retry a record until it is written and acked, or is given up as unwritable.
 
         An unwritable record is dead-lettered. `written` holds the id() of each handler that already
-        wrote the record and is skipped. `errors` are those of the first attempt, or empty if only
+        wrote the record and is skipped. `attempt` is the first attempt. It has no errors if only
         the flush of the batch failed. Return False if the listener must stop first.
         """
-        attempts = 0
+        attempts, errors = 0, attempt.errors
         backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
         while True:
             item.extend_lease(_LEASE_S)
@@ -311,7 +309,9 @@ class QueueListener(logging.handlers.QueueListener):
                 return True
             if stopping:
                 return False
-            self._stopping.wait(backoff.next())
+            # Waiting cannot repair a record. It can help if dead-lettering the record has failed.
+            if exhausted or not all(_is_caused_by_record(error, attempt) for error in errors):
+                self._stopping.wait(backoff.next())
 
     def _write(
         self, item: mpqueue.Item, written: frozenset[int], batch: bool = False
@@ -431,6 +431,19 @@ class QueueListener(logging.handlers.QueueListener):
 
 def _is_out_of_space(error: BaseException) -> bool:
     return isinstance(error, Full) or (isinstance(error, OSError) and error.errno in _DISK_FULL)
+
+
+def _is_caused_by_record(error: BaseException, attempt: watch.Attempt) -> bool:
+    """Return whether the record cannot be decoded, formatted or encoded, or is too long.
+
+    Other errors keep their backoff, because they may come from an unrecognized outage.
+    """
+    return not _may_be_outage(error) and (
+        error in attempt.format_errors
+        or isinstance(error, UnicodeEncodeError | mpqueue.CodecError)
+        or (isinstance(error, OSError) and error.errno == errno.EMSGSIZE)
+        or (isinstance(error, AttributeError) and isinstance(error.obj, logging.LogRecord))
+    )
 
 
 def _may_be_outage(error: BaseException) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import io
 import logging
 import logging.handlers
 import os
@@ -20,6 +21,9 @@ import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Literal
+
+from mpqueue._util import linux
+from mpqueue.logging import tcp
 
 WRITING_METHODS = ("handle", "emit", "flush")
 
@@ -64,6 +68,7 @@ class Attempt:
         "errors",
         "failed",
         "filtered",
+        "format_errors",
         "nested",
         "record",
         "skipped",
@@ -78,6 +83,7 @@ class Attempt:
         self.record: Any = None
         self.adopted: list[int] = []  # The handlers that were created during this attempt.
         self.errors: list[BaseException] = []
+        self.format_errors: tuple[BaseException, ...] = ()  # The errors that formatters raised.
         self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
         self.failed: tuple[int, ...] = ()
         self.filtered = False  # Whether the filter of a handler dropped the record.
@@ -109,6 +115,8 @@ class _Wrapped:
             wrappers["getConnection"] = _checked_connection
         if getattr(type(handler), "send", None) is logging.handlers.SocketHandler.send:
             wrappers["send"] = _checked_send
+        if isinstance(handler, logging.handlers.SocketHandler | logging.handlers.SysLogHandler):
+            wrappers["emit"] = _checked_emit
         self._wrappers: dict[str, Any] = {
             name: functools.partial(wrapper, handler, name, getattr(handler, name))
             for name, wrapper in wrappers.items()
@@ -332,8 +340,10 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
     is_file = isinstance(handler, logging.FileHandler)
     shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
     write = _resuming_rollover(handler, method) if shifts else method
+    may_have_fragment = is_stream = isinstance(handler, logging.StreamHandler)
 
     def handle(record: Any) -> Any:
+        nonlocal may_have_fragment
         attempt = _attempts.get(threading.get_ident())
         if attempt is None:
             return method(record)
@@ -365,6 +375,9 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         try:
             if is_file and _is_deleted(handler):
                 _reopen(handler)
+            if may_have_fragment:
+                _start_line(handler)
+                may_have_fragment = False
             if (emitted := write(record)) is not True:
                 attempt.filtered |= emitted is False
                 attempt.check(handler, "handle", emitted)
@@ -379,6 +392,7 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
             attempt.nested, attempt.buffering = outer
         if len(attempt.errors) > before:
             attempt.failed += (key,)
+            may_have_fragment = is_stream
         elif defer:
             attempt.buffered[key] = handler, record
         # Do not record a handler that was created during this attempt. It may be temporary, and
@@ -472,7 +486,12 @@ def _call(handler: Any, name: str, method: Callable[..., Any], *args: Any, **kwa
 
 def _handle_error(handler: Any, name: str, method: Callable[..., Any], record: Any) -> None:
     if attempt := _current():
-        attempt.errors.append(sys.exc_info()[1] or RuntimeError("a handler failed"))
+        attempt.errors.append(error := sys.exc_info()[1] or RuntimeError("a handler failed"))
+        try:
+            handler.format(record)
+        except Exception as repeated:
+            if type(repeated) is type(error):
+                attempt.format_errors += (error,)
     method(record)
 
 
@@ -506,6 +525,57 @@ def _checked_send(handler: Any, name: str, send: Callable[[bytes], None], data: 
     send(data)
     if not handler.sock and _current():
         raise ConnectionError(f"{handler!r} is not connected to {handler.address}")
+
+
+def _checked_emit(handler: Any, name: str, emit: Callable[..., Any], record: Any) -> Any:
+    """Check a handler's TCP connection before and after a listener's write."""
+    if not _current():
+        return emit(record)
+    try:
+        tcp.reconnect_if_closed(handler)
+        _call(handler, name, emit, record)
+        tcp.confirm(handler)
+    except OSError:
+        handler.handleError(record)
+    return None
+
+
+def _start_line(handler: Any) -> None:
+    """End the incomplete line that a failed write may have left in a StreamHandler's file."""
+    handler.acquire()
+    try:
+        if (stream := getattr(handler, "stream", None)) is not None:
+            _terminate(stream, handler.terminator)
+        elif (
+            getattr(type(handler), "_open", None) is logging.FileHandler._open
+            and "a" in handler.mode
+            and _inode_if_filled(handler.baseFilename)
+        ):
+            with handler._open() as stream:
+                _terminate(stream, handler.terminator)
+    finally:
+        handler.release()
+
+
+def _terminate(stream: Any, terminator: str) -> None:
+    """Write `terminator` to an uncompressed text file, unless it is empty or ends with one."""
+    buffer = getattr(stream, "buffer", None)
+    if not isinstance(getattr(buffer, "raw", buffer), io.FileIO) or stream.closed:
+        return
+    stream.flush()  # The buffer may hold the rest of the line.
+    path = linux.descriptor_link(stream.fileno())  # The stream itself is not open for reading.
+    if not (terminator and _inode_if_filled(path)):
+        return
+    end = terminator[-1].encode(stream.encoding).removeprefix("".encode(stream.encoding))
+    try:
+        with open(path, "rb") as file:
+            file.seek(-len(end), os.SEEK_END)
+            if file.read(len(end)) == end:
+                return
+    except OSError:  # The process may have permission only to write.
+        return
+    stream.write(terminator)
+    stream.flush()
 
 
 def _is_deleted(handler: Any) -> bool:

@@ -1,0 +1,87 @@
+"""Detect that the server of a SocketHandler or SysLogHandler has closed the TCP connection.
+
+The first send on such a connection succeeds, although the server never receives the data. The
+checks ask the kernel for the connection's state, because unread data from the server would hide
+the end of the stream from recv(). Unix sockets need no check, because their first send fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import time
+from logging.handlers import SocketHandler, SysLogHandler
+from typing import Any
+
+from mpqueue._util import linux
+
+_CONFIRM_S = 5.0
+
+
+def reconnect_if_closed(handler: Any) -> None:
+    """Make the handler use a new connection if the server has closed the current one.
+
+    A half-closed connection is replaced too, because a proxy half-closes when its server is gone.
+    """
+    old = _socket(handler)
+    state = linux.tcp_state(old)
+    if state is None or (state == linux.TCP_ESTABLISHED and not _tls_ended(handler)):
+        return
+    if isinstance(handler, SocketHandler):
+        handler.sock = None
+    elif hasattr(old, "do_handshake") and type(handler).createSocket is SysLogHandler.createSocket:
+        # The inherited method would reconnect without encryption. Make the send fail instead, so
+        # that a subclass can reconnect in its own way. SSLSocket.shutdown() would remove TLS.
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(old.fileno())) as raw:
+            raw.shutdown(socket.SHUT_WR)
+        return
+    else:
+        handler.createSocket()
+    # Closing a socket that has unread data resets the connection, which can discard sent records.
+    with contextlib.closing(old), contextlib.suppress(OSError):
+        while state == linux.TCP_CLOSE_WAIT and os.read(old.fileno(), 65536):
+            pass
+
+
+def confirm(handler: Any) -> None:
+    """Raise ConnectionError if the connection ended before the server received the sent data.
+
+    The end of the stream is not a failure in itself, because a server can half-close, or close
+    after reading the record. Its host then acknowledges the data, and otherwise sends a reset.
+    """
+    sock, deadline = _socket(handler), time.monotonic() + _CONFIRM_S
+    while (state := linux.tcp_state(sock)) == linux.TCP_CLOSE_WAIT and time.monotonic() < deadline:
+        if not linux.unacknowledged_bytes(sock.fileno()):
+            return
+        time.sleep(0.001)
+    if state in (linux.TCP_CLOSED, linux.TCP_CLOSE_WAIT):
+        raise ConnectionError(f"the server of {handler!r} closed the connection")
+
+
+def _socket(handler: Any) -> Any:
+    return getattr(handler, "sock" if isinstance(handler, SocketHandler) else "socket", None)
+
+
+def _tls_ended(handler: Any) -> bool:
+    """Return whether the server has ended the TLS session, which can leave TCP connected.
+
+    This check discards data from the server, so it is skipped if the handler may read replies.
+    """
+    sock, kind, ssl = _socket(handler), type(handler), sys.modules.get("ssl")
+    if not (
+        ssl is not None
+        and isinstance(sock, ssl.SSLSocket)
+        and kind.emit in (SocketHandler.emit, SysLogHandler.emit)
+        and getattr(kind, "send", None) in (SocketHandler.send, None)
+    ):
+        return False
+    timeout = sock.gettimeout()
+    sock.settimeout(0)
+    try:
+        return not all(sock.recv(65536) for _ in range(1024))
+    except OSError as error:
+        return not isinstance(error, ssl.SSLWantReadError | ssl.SSLWantWriteError)
+    finally:
+        sock.settimeout(timeout)

@@ -1,0 +1,155 @@
+"""QueueListener recovers from closed connections, partial writes and unwritable records."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import select
+import shutil
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from logging.handlers import SocketHandler, SysLogHandler
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conftest import OpenQueue
+from mpqueue import Queue
+from mpqueue.logging import QueueListener, encode
+from mpqueue.logging import listener as module
+
+
+def deliver(q: Queue, handler: logging.Handler, message: str = "payload") -> None:
+    q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})))
+    with closing(handler), QueueListener(q, handler):
+        assert q.join(30)
+
+
+def wait_for_eof(sock: Any) -> None:
+    poll = select.poll()
+    poll.register(sock, select.POLLRDHUP)
+    assert poll.poll(30_000)
+
+
+@pytest.fixture
+def server() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(30)
+        yield server
+
+
+@pytest.mark.parametrize("syslog", [False, True])
+@pytest.mark.parametrize("half", [False, True])
+@pytest.mark.parametrize("idle", [False, True])
+def test_a_record_arrives_once_if_the_server_closes(
+    open_queue: OpenQueue, server: socket.socket, syslog: bool, half: bool, idle: bool
+) -> None:
+    handler: Any = SocketHandler(*server.getsockname())
+    if syslog:
+        handler = SysLogHandler(server.getsockname(), socktype=socket.SOCK_STREAM)
+    else:
+        handler.createSocket()
+    client, emit = handler.socket if syslog else handler.sock, handler.emit
+
+    def close() -> None:
+        with suppress(OSError):
+            first.shutdown(socket.SHUT_WR) if half else first.close()
+        if client.fileno() >= 0:
+            wait_for_eof(client)
+
+    with server.accept()[0] as first:
+        first.sendall(b"greeting")
+        if idle:
+            close()
+        else:
+            handler.emit = lambda record: close() or emit(record)
+        deliver(open_queue(), handler)
+        server.settimeout(0)
+        with first if half and not idle else server.accept()[0] as last:
+            assert last.recv(9999).count(b"payload") == 1
+        with pytest.raises(BlockingIOError):
+            server.accept()
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="requires openssl")
+@pytest.mark.parametrize("case", ["open", "ended", "cannot reconnect"])
+def test_tls(open_queue: OpenQueue, server: socket.socket, tmp_path: Path, case: str) -> None:
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=log -keyout key -out cert"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serving.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+    context, peers = ssl.create_default_context(cafile=tmp_path / "cert"), []
+
+    class Secure(SysLogHandler):
+        def createSocket(self) -> None:
+            super().createSocket()
+            accepted = server.accept()[0]
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with ThreadPoolExecutor() as pool:
+                peer = pool.submit(serving.wrap_socket, accepted, server_side=True)
+                self.socket = context.wrap_socket(self.socket, server_hostname="log")
+            peers.append(peer.result())
+
+    q, handler = open_queue(), Secure(server.getsockname(), socktype=socket.SOCK_STREAM)
+    with peers[0] as first:
+        first.sendall(b"greeting")
+        if case != "open":
+            first.settimeout(0)
+            with suppress(ssl.SSLWantReadError):
+                first.unwrap()
+        if case == "cannot reconnect":
+            del Secure.createSocket
+            q.put(b"secret")
+            with closing(handler), QueueListener(q, handler):
+                pass
+            assert len(q) == 1 and not select.select([server], [], [], 0)[0]
+        else:
+            deliver(q, handler)
+            with peers[-1] as last:
+                assert len(peers) == 1 + (case == "ended") and b"payload" in last.recv(9999)
+
+
+@pytest.mark.parametrize("delay", [False, True])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("old", ["pay", "pay\n"])
+def test_the_first_record_starts_a_line(
+    open_queue: OpenQueue, tmp_path: Path, delay: bool, encoding: str, old: str
+) -> None:
+    (path := tmp_path / "log").write_text(old, encoding)
+    deliver(open_queue(), logging.FileHandler(path, encoding=encoding, delay=delay))
+    assert path.read_text(encoding) == "pay\npayload\n"
+
+
+def test_a_retried_record_starts_a_line(open_queue: OpenQueue, tmp_path: Path) -> None:
+    def write_part(text: str) -> None:
+        del stream.write
+        stream.write(text[:3])
+        raise OSError(errno.ENOSPC, "full")
+
+    with (tmp_path / "log").open("w") as stream:
+        stream.write = write_part
+        deliver(open_queue(), logging.StreamHandler(stream))
+    assert (tmp_path / "log").read_text() == "pay\npayload\n"
+
+
+@pytest.mark.parametrize("cause", ["encoding", "format", "attribute", "destination"])
+def test_there_is_no_backoff_for_an_error_that_the_record_causes(
+    open_queue: OpenQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    q, pauses = open_queue(), []
+    monkeypatch.setattr(module.Backoff, "next", lambda self: pauses.append(self) or 0)
+    with (tmp_path / "log").open("w", encoding="ascii") as stream:
+        handler = logging.StreamHandler(stream)
+        if cause == "format":
+            handler.setFormatter(logging.Formatter("%(absent)s"))
+        elif cause == "attribute":
+            handler.addFilter(lambda record: record.absent)
+        elif cause == "destination":
+            stream.close()
+        deliver(q, handler, "\xe9")
+    assert (len(q.dead), len(pauses)) == (1, 4 if cause == "destination" else 0)
