@@ -67,7 +67,7 @@ class OutputRelay:
         """
 
     def suspects(self) -> Sequence[Item[Any]]:
-        """After the reader has exited, return the items whose output may have made it fail."""
+        """After the reader has exited, return the items whose output it may have rejected."""
         return ()
 
     def abandon(self) -> Sequence[Item[Any]]:

@@ -10,6 +10,7 @@ from mpqueue.cli.parser import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes, output, pipe_format, stdout_pipe
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import discard, watchdog
+from mpqueue.exceptions import TooLarge
 
 __all__ = ["SUBCOMMANDS", "build_parser", "main"]
 
@@ -80,6 +81,8 @@ def _report_errors(command: Callable[[], int]) -> int:
         if code < 0:
             raise
         output.report(output.describe_error(error))
+        if isinstance(error, (exit_codes.InvalidInput, TooLarge)):
+            pipe_format.announce_rejection(0)
     finally:
         try:
             sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import shlex
 import subprocess
 import time
@@ -65,6 +66,65 @@ def test_only_the_job_with_rejected_output_is_dead_lettered(job: str) -> None:
             argv = [*MPQUEUE, name, "--until-empty", "--max-attempts=2", *rest]
             forked.run(argv, stdout=put.stdin)
     assert (bodies("a"), bodies("a/dead"), set(bodies("b"))) == ([], [b"x"], {b"1", b"3"})
+
+
+def exec_into(*reader: str) -> None:
+    """Pipe jobs that have one attempt into a subcommand that is already reading."""
+    with forked.Popen([*MPQUEUE, *reader], stdin=subprocess.PIPE) as put:
+        while not pipe_format.reader_format(put.stdin.fileno()):
+            time.sleep(0.001)
+        argv = [*MPQUEUE, "exec", "a", "--until-empty", "--max-attempts=1", "--", "cat"]
+        forked.run(argv, stdout=put.stdin)
+
+
+@pytest.mark.parametrize("sealed", [False, True])
+def test_a_full_or_sealed_destination_costs_no_attempt(sealed: bool) -> None:
+    fill(b"1")
+    with mpqueue.Queue("b", capacity=1) as queue:
+        queue.put(b"0")
+        if sealed:
+            queue.seal()
+    exec_into("put", "b", "--on-full=fail")
+    assert bodies("a") == [b"1"]
+
+
+def test_the_first_output_is_sent_alone() -> None:
+    fill(b"echo 1", b"echo 2", b"true", b"echo >go")
+    os.mkfifo("go")
+    reading, writing = os.pipe()
+    with open(writing, "wb") as stdout:
+        pipe_format.announce_reader(reading, "lines")
+        with forked.Popen([*MPQUEUE, "exec", "a", "--until-empty", "--", "sh"], stdout=stdout):
+            Path("go").read_text()
+            data = os.read(reading, 100)
+            os.close(reading)
+    assert data == b"1\n"
+
+
+def test_a_killed_reader_costs_no_attempt() -> None:
+    fill(b"1")
+    reading, writing = os.pipe()
+    argv = [*MPQUEUE, "exec", "a", "--until-empty", "--max-attempts=1", "--", "cat"]
+    with open(writing, "wb") as stdout:
+        pipe_format.announce_reader(reading, "lines")
+        with forked.Popen(argv, stdout=stdout):
+            select.select([reading], [], [])
+            os.close(reading)
+    assert bodies("a") == [b"1"]
+
+
+@pytest.mark.parametrize("reader", ["put b", "put b --jsonl", "import b"])
+def test_oversized_or_malformed_output_costs_an_attempt(reader: str) -> None:
+    fill(b"x" * 2000)
+    mpqueue.Queue("b", max_item=1024).close()
+    exec_into(*reader.split())
+    assert (bodies("a"), len(bodies("a/dead"))) == ([], 1)
+
+
+@pytest.mark.parametrize(("data", "warns"), [(b"1\n2", True), (b"1\n2\n", False), (b"1", False)])
+def test_an_unterminated_last_line_is_stored(data: bytes, warns: bool) -> None:
+    done = forked.run([*MPQUEUE, "put", "b"], input=data, stderr=subprocess.PIPE)
+    assert (b"may be truncated" in done.stderr, bodies("b")) == (warns, data.split())
 
 
 def test_an_empty_move_does_not_choose_the_codec() -> None:

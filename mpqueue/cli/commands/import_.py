@@ -278,7 +278,7 @@ class _Importer:
             except MpqueueError:
                 raise
             except ValueError as error:
-                raise exit_codes.UsageError(
+                raise exit_codes.InvalidInput(
                     f"item {self.done + 1} cannot be put: {error}; earlier items were put"
                 ) from None
             self.done += 1

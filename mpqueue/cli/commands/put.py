@@ -160,7 +160,7 @@ class _BatchWriter:
 
     def _put_one(self, entry: framing.Entry, headers: dict[str, str] | None, wait: bool) -> None:
         if headers and (problem := framing.headers_problem(headers)):
-            raise exit_codes.UsageError(problem)
+            raise exit_codes.InvalidInput(problem)
         try:
             seq = self._queue.put(
                 entry.body,

@@ -19,7 +19,7 @@ from mpqueue._model.extension import HEADERS_MAX, KEY_MAX
 from mpqueue._util.json_bytes import text_or_base64
 from mpqueue.cli.support import pipe_format, queues, stdin_pipe
 from mpqueue.cli.support.arguments import DURATION_MAX
-from mpqueue.cli.support.exit_codes import UsageError
+from mpqueue.cli.support.exit_codes import InvalidInput, UsageError
 from mpqueue.codecs import registry
 
 if TYPE_CHECKING:
@@ -208,7 +208,7 @@ def parse_batches(
                     entries.append(entry)
             except InvalidEntry as error:
                 yield entries  # The valid entries before the error are still put.
-                raise UsageError(
+                raise InvalidInput(
                     f"{unit} {number} {error}; the {unit}s before it were put"
                 ) from None
         yield entries
@@ -225,7 +225,7 @@ def _read_split(
         pending.append(first)
         size += len(first)
         if size > max_length:
-            raise UsageError(
+            raise InvalidInput(
                 f"no separator found in {max_length} bytes of input, so the item exceeds max_item "
                 f"({max_size}); check the format (--null, --frame u32, --file) or raise max_item "
                 "with `mpqueue set`"
@@ -237,7 +237,7 @@ def _read_split(
         # the whole input, and an `mpqueue get` that writes to the pipe would ack items that are
         # never stored.
         if form == "jsonl" and b"\0" in pending[-1]:
-            raise UsageError(
+            raise InvalidInput(
                 "the input contains a NUL byte, so it is not JSON Lines; pass the format in which "
                 "it was written, such as --frame u32"
             )
@@ -266,7 +266,7 @@ def read_frames(descriptor: int, form: str, max_size: int) -> Iterator[list[byte
             (length,) = struct.unpack_from("<I", pending, offset)
             if length > max_size:
                 yield frames
-                raise UsageError(
+                raise InvalidInput(
                     f"a frame declares {length} bytes, more than max_item ({max_size}); check that "
                     "the input consists of u32 frames"
                 )
@@ -406,7 +406,7 @@ def decodable(
                     decode(entry.body)
             except Exception as error:
                 yield entries[:index]
-                raise UsageError(
+                raise InvalidInput(
                     f"item {number} is not valid for the queue's codec {name!r}: {error}; the "
                     "items before it were put"
                 ) from None
@@ -426,7 +426,7 @@ def check_codec(source: str | None, target: str, allow_plaintext: bool = False) 
         return
     inner = source.removesuffix("+aes")
     if inner not in ("bytes", target.removesuffix("+aes")):
-        raise UsageError(
+        raise InvalidInput(
             f"the input has codec {source!r}, but the queue has {target!r}; use `mpqueue import` "
             "with a new queue or with one that has the same codec"
         )

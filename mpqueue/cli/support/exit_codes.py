@@ -47,6 +47,10 @@ class UsageError(Exception):
     """The arguments or the input are invalid."""
 
 
+class InvalidInput(UsageError):
+    """An item in the input cannot be stored because of its content."""
+
+
 class WorkerFailed(Exception):
     """A child process of the subcommand failed."""
 

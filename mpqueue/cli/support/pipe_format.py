@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import time
 import zlib
 
 from mpqueue._util import linux
@@ -56,6 +57,9 @@ _READ_FORMATS = (*_OPTIONS, "full", "file")
 _FIRST = 0x6D7071 << 32
 _PIDS = 1 << 22
 _READERS = _FIRST - 16
+_REJECTED = 1 << 57
+_REJECTION_SEEN = _REJECTED + 1
+_REJECTION_TIMEOUT_S = 5.0
 _STALLS = 1 << 58
 _DECRYPTED = 1 << 59
 _NAMES = 1 << 60
@@ -169,16 +173,37 @@ def carries_jobs(descriptor: int) -> bool:
     return _announced(descriptor, _FORMATS.index(JOBS), 1)
 
 
+def announce_rejection(descriptor: int) -> None:
+    """Tell `exec` or `work` that the pipe contains invalid output.
+
+    The announcement ends with this process, so wait until the writer has seen it. The wait is
+    limited, because the writer may be suspended.
+    """
+    deadline = time.monotonic() + _REJECTION_TIMEOUT_S
+    while carries_jobs(descriptor) and time.monotonic() < deadline:
+        _lock(descriptor, _REJECTED, fcntl.LOCK_SH)
+        if _locked(descriptor, _REJECTION_SEEN, 1):
+            return
+        time.sleep(0.005)
+
+
+def receive_rejection(descriptor: int) -> bool:
+    """Return whether the reader is waiting in announce_rejection(), and let it continue."""
+    if rejected := _locked(descriptor, _REJECTED, 1):
+        _lock(descriptor, _REJECTION_SEEN)
+    return rejected
+
+
 def check(descriptor: int, form: str) -> None:
     """Raise UsageError if the writer of the pipe uses a format that cannot be read as `form`."""
     if not _announced(descriptor, 0, len(_FORMATS)):
         return
     for index, written in enumerate(_FORMATS):
-        if not is_readable(written, form) and _announced(descriptor, index, 1):
+        if not _is_readable(written, form) and _announced(descriptor, index, 1):
             raise UsageError(f"{_problem(written, form)}. The unread items stay in their queue")
 
 
-def is_readable(written: str, form: str) -> bool:
+def _is_readable(written: str, form: str) -> bool:
     """Return whether a reader of the format `form` accepts the announced format `written`."""
     if written in (BINARY, EXPORT, *JOB_FORMATS.values()):
         # A reader of JSON or frames detects a mismatch when it parses the input.

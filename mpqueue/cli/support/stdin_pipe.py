@@ -109,10 +109,10 @@ def chunks(
             remove(data[:end])
             kept = data[end:]
         if ending and incomplete() and not jobs:
-            if has_ending and "MPQUEUE_EXEC" in os.environ:
+            if has_ending:
                 report(
-                    "warning: only the last item has no separator, so it may be truncated; to "
-                    "store only complete output, use `mpqueue exec A -- FILTER | mpqueue put B`"
+                    "warning: only the last item has no separator, so it may be truncated; "
+                    "check that the command that wrote it succeeded"
                 )
             yield ending  # Let the caller store the last item before it is removed.
         remove(kept)

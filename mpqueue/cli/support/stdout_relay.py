@@ -8,9 +8,9 @@ job's output ends with a complete item, for example by adding a newline.
 At first the kind of reader is unknown, so only the first job's output is written. If the reader
 reads it without having identified itself, it is an ordinary program.
 
-If `put` or `import` exits, it may have rejected any output that is still in the pipe. The output of
-a retried job is therefore never in the pipe with other output. If the reader exits again, that job
-is known to be the cause.
+If `put` or `import` announces a rejection, any output that is still in the pipe may be the cause.
+The output of a retried job is therefore never in the pipe with other output, so that a second
+rejection identifies the job. If the reader exits without that announcement, no job has failed.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ class StdoutRelay(OutputRelay):
         # Pairs of a byte count and the items to ack once the reader has received that many bytes.
         self._sent: deque[tuple[int, Items]] = deque()
         self._blocked = False
+        self._rejected_at: int | None = None  # The value of _delivered() at the last rejection.
         self._error: Exception | None = None
         self._report_at = self._stop_by = math.inf
         self.announce(pipe_format.JOBS)
 
     def announce(self, form: str) -> None:
         """Tell the reader the format of the output."""
-        self._announced = form
         pipe_format.announce(self._reader.descriptor, form)
 
     @property
@@ -88,7 +88,9 @@ class StdoutRelay(OutputRelay):
     def take(self, signalled: bool) -> Items:
         self._pump()
         gone = stdout_pipe.reader_gone()
-        delivered = self._written - self._reader.unread()
+        if pipe_format.receive_rejection(self._reader.descriptor):
+            self._rejected_at = self._delivered()
+        delivered = self._delivered()
         items: list[Item[Any]] = []
         # Ack nothing after the watchdog has replaced a stalled stdout. The replacement is an empty
         # pipe, so all output would wrongly appear to have been read.
@@ -113,8 +115,7 @@ class StdoutRelay(OutputRelay):
         pipe_format.announce_stall(self._reader.descriptor, uuid, progress)
 
     def suspects(self) -> Items:
-        form = self._form or _ORDINARY
-        if form == _ORDINARY or not pipe_format.is_readable(self._announced, form):
+        if self._rejected_at != self._delivered():
             return ()
         written = [item for _, items in self._sent for item in items]
         if self._offset or (self._sent and not written):
@@ -127,6 +128,9 @@ class StdoutRelay(OutputRelay):
         self._pending.clear()
         self._pending_bytes, self._blocked = 0, False
         return awaiting
+
+    def _delivered(self) -> int:
+        return self._written - self._reader.unread()
 
     def _fail(self, error: Exception) -> None:
         # Once `_error` is set, nothing more is written. The last job's output may be incomplete,
@@ -151,7 +155,9 @@ class StdoutRelay(OutputRelay):
             self._identify(output)
         if self._sent and self._form != _ORDINARY:
             neighbors = (*self._sent[-1][1], *self._pending[0][1])
-            if any(item.attempts > 1 for item in neighbors):
+            # The first output is also sent alone. A reader that fails removes nothing of what it
+            # last read, so repeated runs into a small queue might otherwise never ack a job.
+            if not self._delivered() or any(item.attempts > 1 for item in neighbors):
                 return False
         if self._form in ("u32", "full") and self._offset in (0, self._written):
             _check_frames(output)
