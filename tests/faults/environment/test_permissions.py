@@ -8,7 +8,10 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import shutil
 import subprocess
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -47,12 +50,18 @@ attempt(lambda: mpqueue.inspect(args[0]).close())
 
 
 @pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Provide a public directory. Any other pytest run would make pytest's own private again."""
+    public = Path(tempfile.mkdtemp(prefix="mpq-public-"))
+    public.chmod(0o755)
+    yield public
+    shutil.move(public, tmp_path)  # The usual cleanup then applies.
+
+
+@pytest.fixture
 def spool(tmp_path: Path) -> Path:
     """Create a queue whose parent directories are accessible to all users."""
     need_root()
-    for parent in (tmp_path, *tmp_path.parents[:3]):
-        if parent != Path("/tmp"):
-            parent.chmod(parent.stat().st_mode | 0o055)
     path = tmp_path / "spool"
     create_queue(path, [b"precious"] * 3, durability="none")
     return path
