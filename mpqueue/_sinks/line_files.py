@@ -127,6 +127,14 @@ def endings(path: str) -> Iterator[bytes]:
             yield found.ending
 
 
+def has_corrupt_successor(path: str) -> bool:
+    """Return whether the newest rotated file is compressed and cannot be read to its end."""
+    for name in names_of(path)[1:2]:
+        if name.endswith((".gz", ".bz2", ".xz")):  # Not every Python version supports zstd.
+            return read(name, summarize) is None and os.access(name, os.R_OK, effective_ids=True)
+    return False
+
+
 def has_empty_successor(path: str, since_ns: int) -> bool:
     """Return whether the first file that was rotated after the time `since_ns` is empty."""
     times = {name: descriptors.stat_first(name) for name in names_of(path)[1:]}

@@ -506,7 +506,8 @@ class RotatingFile:
             self._position = min(self._position, self._start)
         elif self._on_missing and self._position_of:
             found = line_files.read(self.path, lambda f: line_files.summarize(f, self._position_of))
-            if emptied or (self._lines and found and found.size and not found.last):
+            unreadable = line_files.has_corrupt_successor(self.path)
+            if emptied or unreadable or (self._lines and found and found.size and not found.last):
                 self._decide(gap=bool(found and found.last))
 
     def _decide(self, *, gap: bool) -> None:

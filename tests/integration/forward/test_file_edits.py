@@ -28,6 +28,7 @@ __all__ = ["forward_once"]  # fixtures
         ("echo other >t; mv t F", 7),
         ("dd if=/dev/zero of=F bs=200 seek=2 count=1 conv=notrunc; touch -d tomorrow F", 7),
         ("gzip F", 0),
+        ("gzip F; truncate -s 40 F.gz", 7),
         ("cp F F.1; sed -i 1,4d F", 0),
         ("head -3 F >F.1; tail -1 F >t; cat t >F", 0),  # copytruncate during a batch.
     ],
