@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from itertools import takewhile
 from threading import get_ident
+from traceback import walk_stack
 from types import CodeType, FrameType, MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
-from mpqueue._util.call_stack import Stack, capture, is_application, running_loop
+from mpqueue._util.call_stack import Stack, calling_task, capture, is_application, running_loop
 from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
 
@@ -71,11 +72,23 @@ def current(stack: Stack | None = None) -> Unwinding | None:
         if error is None:
             continue
         if isinstance(error, Exception) and (traceback := error.__traceback__):
-            frame = traceback.tb_frame  # The frame that is handling the exception.
-            if not _propagates(frame.f_code, frame.f_lasti):
+            frame = traceback.tb_frame  # The frame that caught the exception last.
+            if not _propagates(frame.f_code, frame.f_lasti) and _is_caller(frame, error, stack):
                 continue
         return Unwinding(type(error), get_ident(), vars(error))
     return _forwarded.get() or _cancellation()
+
+
+def _is_caller(frame: FrameType, error: Exception, stack: Stack | None) -> bool:
+    """Return whether `frame`, which is handling `error`, belongs to the caller.
+
+    Every task or thread that waits for a failed future gets the same exception object.
+    """
+    if stack is None:
+        return any(frame is each for each, _ in walk_stack(sys._getframe()))
+    # The stack omits a task that is waiting through shield() or wait_for().
+    inherited = getattr(stack.task or calling_task(), "_mpqueue_error", None)
+    return frame in stack.frames or error is inherited
 
 
 def _exit_stack_frame(stack: Stack) -> FrameType | None:

@@ -485,3 +485,27 @@ def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
     trio.run(time_out)
     with next_job(q) as job:
         assert job == b"a"
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_task_that_handles_a_shared_exception_does_not_hide_it(q: Any, in_thread: bool) -> None:
+    async def work(login: Any) -> None:
+        q.get()
+        try:
+            await login
+        finally:
+            await asyncio.sleep(0)
+            await asyncio.to_thread(finish, q) if in_thread else finish(q)
+
+    async def main() -> None:
+        login = asyncio.get_running_loop().create_future()
+        login.set_exception(OSError())
+        worker = asyncio.create_task(work(login))
+        await asyncio.sleep(0)
+        try:
+            await login
+        except OSError:
+            await asyncio.gather(worker, return_exceptions=True)
+
+    asyncio.run(main())
+    assert left(q) == (2, 1)
