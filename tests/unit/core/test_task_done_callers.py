@@ -458,35 +458,6 @@ def test_an_exit_stack_callback_can_finish_other_items_after_a_failed_cleanup(q:
     assert left(q) == (0, 0)
 
 
-def test_a_greenlet_callback_acks_only_successful_work(q: Any) -> None:
-    gevent = pytest.importorskip("gevent")
-    for work in int, lambda: 1 / 0, lambda: gevent.getcurrent().kill():
-        q.get()
-        gevent.spawn(work).link(lambda greenlet: q.task_done())
-        gevent.wait()
-    gevent.get_hub().destroy(destroy_loop=True)
-    assert left(q) == (1, 1)
-
-
-def test_a_gevent_timeout_causes_a_retry(q: Any) -> None:
-    gevent = pytest.importorskip("gevent")
-    with suppress(gevent.Timeout), next_job(q):
-        raise gevent.Timeout
-    with next_job(q) as job:
-        assert job == b"a"
-
-
-def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
-    async def time_out() -> None:
-        with trio.move_on_after(0), next_job(q):
-            await trio.sleep_forever()
-
-    trio = pytest.importorskip("trio")
-    trio.run(time_out)
-    with next_job(q) as job:
-        assert job == b"a"
-
-
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_a_task_that_handles_a_shared_exception_does_not_hide_it(q: Any, in_thread: bool) -> None:
     async def work(login: Any) -> None:

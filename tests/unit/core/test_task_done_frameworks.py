@@ -1,0 +1,41 @@
+"""task_done() recognizes the failures and timeouts of gevent and Trio."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from test_task_done_callers import left, next_job, q
+
+__all__ = ["q"]  # a fixture
+
+
+def test_a_greenlet_callback_acks_only_successful_work(q: Any) -> None:
+    gevent = pytest.importorskip("gevent")
+    for work in int, lambda: 1 / 0, lambda: gevent.getcurrent().kill():
+        q.get()
+        gevent.spawn(work).link(lambda greenlet: q.task_done())
+        gevent.wait()
+    gevent.get_hub().destroy(destroy_loop=True)
+    assert left(q) == (1, 1)
+
+
+def test_a_gevent_timeout_causes_a_retry(q: Any) -> None:
+    gevent = pytest.importorskip("gevent")
+    with suppress(gevent.Timeout), next_job(q):
+        raise gevent.Timeout
+    with next_job(q) as job:
+        assert job == b"a"
+
+
+def test_a_trio_timeout_causes_a_retry(q: Any) -> None:
+    async def time_out() -> None:
+        with trio.move_on_after(0), next_job(q):
+            await trio.sleep_forever()
+
+    trio = pytest.importorskip("trio")
+    trio.run(time_out)
+    with next_job(q) as job:
+        assert job == b"a"
