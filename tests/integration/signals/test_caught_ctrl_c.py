@@ -288,6 +288,7 @@ def test_a_caught_cancellation_causes_a_retry_without_any_signal(
                 asyncio.current_task().cancel()
                 await asyncio.Event().wait()
             print(len(q))
+            asyncio.current_task().uncancel()
             with consumer.reserve(0), contextlib.suppress(ExceptionGroup):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(asyncio.sleep("fails"))
