@@ -44,10 +44,12 @@ class Shutdown:
             self._reader, self._writer = map(stack.enter_context, socketpair())
             self._writer.setblocking(False)
             if threading.current_thread() is threading.main_thread():
-                previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
-                stack.callback(signal.set_wakeup_fd, previous)
                 for number in (*self._wake_on, *not_ignored(*TERMINATING)):
                     stack.callback(signal.signal, number, signal.signal(number, self._handle))
+                # Change the wakeup descriptor only while these handlers are installed. The previous
+                # handlers may raise, which could leave it set to a closed socket.
+                previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+                stack.callback(signal.set_wakeup_fd, previous)
             yield
 
     def request(self, immediate: bool = False) -> None:

@@ -324,3 +324,26 @@ def test_a_forked_child_of_the_supervisor_exits_cleanly(
         q.join()
         """
     assert run_python(script, tmp_path / "spool") == ""
+
+
+@pytest.mark.parametrize("moment", ["after setting", "before restoring"])
+def test_ctrl_c_does_not_leave_a_closed_wakeup_descriptor(
+    monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    set_wakeup_fd = signal.set_wakeup_fd
+
+    def interrupted(descriptor: int, **options: bool) -> int:
+        if descriptor < 0 and moment == "before restoring":
+            signal.raise_signal(signal.SIGINT)
+        previous = set_wakeup_fd(descriptor, **options)
+        if descriptor >= 0 and moment == "after setting":
+            signal.raise_signal(signal.SIGINT)
+        return previous
+
+    monkeypatch.setattr(signal, "set_wakeup_fd", interrupted)
+    shutdown = Shutdown()
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt), shutdown.listening(lambda: None):
+        pass
+    signal.signal(signal.SIGINT, handler)
+    assert (set_wakeup_fd(-1), shutdown.signal) == (-1, signal.SIGINT)
