@@ -7,6 +7,7 @@ import errno
 import os
 import re
 import tempfile
+import time
 from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
@@ -27,6 +28,7 @@ _WRITE_BUFFER = 4 << 20
 # is enough space for a new log, a table file and a manifest.
 _WORKING_SPACE = 4 * _WRITE_BUFFER
 _COMPACTION_MAX = 2 << 30  # RocksDB keeps an automatic compaction below about this size.
+_RUNNING_JOBS = ("rocksdb.num-running-compactions", "rocksdb.num-running-flushes")
 
 
 def _why_no_queue(rocks: Any, path: str) -> str | None:
@@ -202,6 +204,9 @@ class RocksdbStore:
                 size < space for size in accumulate(len(k) + len(v) for k, v in self._db.items())
             ):
                 self._db.compact_range(None, None)
+                # The call can return before the background threads have deleted the old files.
+                while any(map(self._db.property_int_value, _RUNNING_JOBS)):
+                    time.sleep(0.001)
         return 0
 
     def _is_full(self) -> bool:
