@@ -15,7 +15,8 @@ which describes the stream at the last confirmation. See `nats_receipt`.
 Some stream settings make the server discard a message that it acknowledges, and settings can change
 at any time. They are therefore checked both before messages are sent and before they are reported
 as stored. The server remembers the id of a discarded message, and drops a resent copy as a
-duplicate. A duplicate therefore counts as stored only if the original still exists.
+duplicate. A NATS 2.10 cluster even remembers the id of a message that it rejected. A duplicate
+therefore counts as stored only if the original exists, and is otherwise sent under another id.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
@@ -43,10 +43,13 @@ from mpqueue.forward.nats_errors import (
     FORBIDDEN,
     NO_GREETING,
     NO_RESPONDER,
+    WRONG_LAST_SEQUENCE,
     check_leader,
     count_accepted,
+    describe_rejection,
     sink_error,
 )
+from mpqueue.forward.nats_evidence import Evidence, describe_gap, find_displacement
 from mpqueue.forward.nats_limits import Limits
 from mpqueue.forward.nats_losses import Removals
 from mpqueue.forward.nats_optional import OptionalChecks
@@ -56,18 +59,18 @@ from mpqueue.forward.nats_receipt import (
     hash_created,
     hash_offset,
     hash_servers,
-    may_have_lost,
-    was_drained,
     without_survivor,
 )
 from mpqueue.forward.nats_retention import (
+    find_excess,
     find_obstacle,
     find_weakness,
     has_capacity,
-    message_size,
+    size_limit,
     stores_subject,
+    within_limit,
 )
-from mpqueue.forward.nats_servers import Servers, find_unreadable
+from mpqueue.forward.nats_servers import Servers, find_unreadable, parse_url
 from mpqueue.forward.nats_timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
@@ -78,7 +81,7 @@ from mpqueue.forward.sink import (
     SinkRefused,
     SinkUnavailable,
 )
-from mpqueue.forward.url import combine, redacted, servers, shared_login
+from mpqueue.forward.url import combine
 
 T = TypeVar("T")
 
@@ -88,7 +91,6 @@ HEADERS = "Mpq-Headers"
 AFTER = "Mpq-After"
 CONTIGUOUS = "Mpq-Whole"
 
-_HEADERS_MAX = 65_535
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
 _NO_OFFSET: Offset = (0, 0)
@@ -109,31 +111,16 @@ class NatsSubject:
     _offset_is_exact = True  # False if messages after the reported offset may have been delivered.
 
     def __init__(self, url: str, options: SinkOptions) -> None:
-        urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
-        listed = [parts for each in urls for parts in servers(each)]
-        self.name = ",".join(map(redacted, urls))
-        if not all(parts.hostname for parts in listed):
-            raise ValueError("the URL has no host; use nats://HOST")
-        if any(parts.path.strip("/") for parts in listed):
-            raise ValueError("a NATS URL has no path; remove the text after the hosts")
-        if any(parts.query for parts in listed):
-            raise ValueError(
-                "a NATS URL has no options; remove the text from ? onward, and use tls://HOST for "
-                "TLS and TOKEN@HOST for a token"
-            )
+        self.name, self._servers, self._login = parse_url(url)
         self.receipt = 0
-        self._servers = [
-            parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
-            for parts in listed
-        ]
-        self._login = shared_login(listed)  # The client does not percent-decode a URL.
         self._options = options
         self.write_timeout = options.timeout_s
         self._loop: asyncio.AbstractEventLoop
         self._thread: threading.Thread | None = None
         self._client: Any = None
         self._failures: list[Exception] = []  # The errors that the client reported by callback.
-        self._warned = self._in_doubt = False
+        self._warned: set[str] = set()
+        self._in_doubt = False
         self._stream = ""
         self._created = 0  # A hash of the stream's creation time at the last check.
         self._leader = ""  # The id of the stream's leader on this connection.
@@ -168,6 +155,7 @@ class NatsSubject:
         saved = Receipt.unpack(source.receipt)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", _NO_OFFSET
+        self._may_be_rejected = True  # Whether the server may have rejected the next record before.
         self._resend_until = source.confirmed or _NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
@@ -288,11 +276,10 @@ class NatsSubject:
         await self._running.refresh(found.cluster if self._clustered else None)
         if self._limits.update(settings, self._running.version) and checked_before:
             raise SinkChanged(f"a limit of the stream {self._stream} was lowered")
-        if self._clustered and config.num_replicas == 1 and not self._warned:
-            self._warned = True
-            self._options.on_warning(
-                f"{self.name}: the stream {self._stream} is stored on only one server of the "
-                f"cluster, so it cannot fail over; run nats stream edit {self._stream} --replicas 3"
+        if self._clustered and config.num_replicas == 1:
+            self._warn_once(
+                f"the stream {self._stream} is stored on only one server of the cluster, so it "
+                f"cannot fail over; run nats stream edit {self._stream} --replicas 3"
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
         if obstacle := find_obstacle(settings, self._subject):
@@ -305,9 +292,12 @@ class NatsSubject:
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
         self._config = config
-        self._size_max = self._client.max_payload, "the server's max_payload"
-        if (config.max_msg_size or -1) > 0:
-            self._size_max = min(self._size_max, (config.max_msg_size, "the stream's max_msg_size"))
+        self._size_max = size_limit(config, self._client.max_payload)
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._options.on_warning(f"{self.name}: {text}")
 
     def _refusal(self, message: str, kind: type[SinkError] = SinkRefused) -> SinkError:
         """Return an error that makes later connections treat missing messages as possibly lost.
@@ -381,14 +371,14 @@ class NatsSubject:
         reordered = 0 < seq == self._reordered
         running = hash_servers(self._limits.to_save(self._running.ids))
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
-        return Receipt(seq, repaired, reordered, self._created, running, repairing, removed).pack()
+        fields = repaired, reordered, self._created, running, repairing, removed
+        return Receipt(seq, True, *fields, hash_offset(offset)).pack()
 
-    def _trusted_ids(self) -> set[str]:
-        return self._limits.to_trust(self._running.ids)
-
-    def _may_have_lost(self) -> bool:
-        end, running = self._confirmed or _NO_OFFSET, self._trusted_ids()
-        return may_have_lost(self.receipt, end, running, self._trusts_removals)
+    def _evidence(self) -> Evidence:
+        """Return the evidence that is available without a request."""
+        ids, end = self._running.ids, self._confirmed or _NO_OFFSET
+        trusted, limits = self._limits.to_trust(ids), self._limits.describe()
+        return Evidence(self.receipt, end, ids, trusted, limits, self._trusts_removals)
 
     def _receipt_after(self, earlier: Sequence[int], seq: int, offset: Offset) -> int:
         """Return the receipt that confirms the message with this offset and stream sequence number.
@@ -420,29 +410,31 @@ class NatsSubject:
         """
         await self._check_settings()
         saved = Receipt.unpack(self.receipt)
-        if self._may_have_lost():
+        if self._evidence().strict:
             await self._running.await_all()  # The server that kept running may answer last.
         if self._state.consumer_count and not self._offset_read:
             await self._optional.check_consumers(self._running.version, self._options.allow_weak)
-        strict = self._may_have_lost()
-        corrupt = strict and await self._find_corruption()
-        lost = await self._removals.find_loss(
+        seen = self._evidence()
+        seen.corrupt = seen.strict and await self._find_corruption()
+        seen.lost = await self._removals.find_loss(
             self._state, self._created, saved.removed, not self._offset_read
         )
-        end = self._confirmed or _NO_OFFSET
-        if lost and may_have_lost(self.receipt, end, (), self._trusts_removals):
-            strict, self._offset_read = True, False  # Check the subject as after a restart.
-        last = await self._message(subject=self._subject)
-        found, receipt = await self._follow_chain(last, saved, strict)
+        end, last = seen.confirmed, await self._message(subject=self._subject)
+        # A single server that is behind has lost only the newest messages, which are resent.
+        if last and saved.seq and (self._clustered or self._offset(last) >= end):
+            message = last if last.seq == saved.seq else await self._message(seq=saved.seq)
+            offset = self._own_offset(message)
+            seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
+        if seen.strict and (seen.lost or seen.displaced):
+            self._offset_read = False  # Check the subject as after a restart.
+        found, receipt = await self._follow_chain(last, saved, seen)
         if last and (self.receipt == NO_EVIDENCE or self._offset(last) > (found or _NO_OFFSET)):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
         # A removed message leaves no trace of its offset. The subject's last message shows where a
         # loss begins only if the stream removes its oldest messages first.
         at_end = last is not None and found == self._offset(last) and not self._readers_remove
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
-        if last is None or not (
-            limits := await self._limits_of_chain(last, saved, strict, corrupt)
-        ):
+        if last is None or not (limits := await self._limits_of_chain(last, saved, seen)):
             return found, receipt
         self._offset_is_exact = False
         offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
@@ -466,15 +458,15 @@ class NatsSubject:
         return deleted is not None and any(seq >= first for seq in unreadable - deleted)
 
     async def _follow_chain(
-        self, last: Any, saved: Receipt, strict: bool
+        self, last: Any, saved: Receipt, seen: Evidence
     ) -> tuple[Offset | None, int]:
         """Like `_find_last()`, but look for gaps only among the subject's newest messages."""
         end = self._confirmed or _NO_OFFSET
         if last is not None and self._offset(last) == end:
             return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
-        if intact and last is None and strict:
-            intact = not self._must_resend()
+        if intact and last is None and seen.strict:
+            intact = not self._must_resend(seen, None)
         links, numbers, contiguous = await self._chain(last)
         if intact:
             contiguous = max(contiguous, end)
@@ -488,20 +480,20 @@ class NatsSubject:
         while contiguous in links:
             contiguous = links[contiguous]
         if last is not None and self._offset(last) > contiguous and not self._readers_remove:
-            self._options.on_warning(
-                f"{self.name}: the stream lacks a message before number {last.seq}; "
-                "the missing items will be sent again and arrive out of order"
+            self._warn_once(
+                f"the stream lacks {describe_gap(contiguous)}; the missing items will be sent "
+                "again and arrive out of order"
             )
         if contiguous == _NO_OFFSET:
             return None, self._receipt_for(0, _NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
             receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
-            return end, receipt._replace(drained=0 if last else hash_offset(end)).pack()
+            return end, receipt._replace(undrained=last is not None).pack()
         earlier = [seq for offset, seq in numbers.items() if offset < contiguous]
         return contiguous, self._receipt_after(earlier, numbers[contiguous], contiguous)
 
     async def _limits_of_chain(
-        self, last: Any, saved: Receipt, strict: bool, corrupt: bool
+        self, last: Any, saved: Receipt, seen: Evidence
     ) -> list[tuple[Offset, int]]:
         """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
 
@@ -520,28 +512,30 @@ class NatsSubject:
                 limits.append((_NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
-        restarted = not saved.has_survivor(self._trusted_ids())
+        restarted = not saved.has_survivor(seen.trusted)
         restarted |= self._clustered and not self._offset_read
         if restarted and not limits and end < self._offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
-            start = (end, saved.seq) if self._confirmed else (_NO_OFFSET, 0)
+            start = end, saved.seq if self._confirmed and not seen.displaced else 0
             if gap := await find_break(self._next_link, start):
                 limits.append(gap)
         # `undone` means that a rollback may have removed resent messages that had filled a gap.
         repaired = saved.repaired or (self.receipt > 0 and self._offset(last) >= end)
         undone = bool(repaired) and last.seq < saved.seq
-        gap = (_NO_OFFSET, 0) if corrupt else None
-        if not gap and (strict or not self._readers_remove):
-            doubt = strict or (restarted and saved.created and not was_drained(self.receipt, end))
-            read_all = undone or self.receipt == NO_EVIDENCE
+        gap = (_NO_OFFSET, 0) if seen.corrupt else None
+        if not gap and (seen.strict or not self._readers_remove):
+            doubt = seen.strict or (restarted and saved.created and not seen.drained)
+            read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
             if read_all or (doubt and self._removals.checked != saved.removed):
-                gap = await self._find_gap(last, strict or undone, read_all)
+                gap = await self._find_gap(last, seen.strict or undone, read_all)
+        if undone and not seen.displaced:
+            seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
             # operator must choose whether to resend them.
             pending = gap[0] >= min([end, *(offset for offset, _ in limits)])
-            if pending or self._must_resend():
+            if pending or self._must_resend(seen, gap):
                 limits.append(gap)
         return limits
 
@@ -581,22 +575,13 @@ class NatsSubject:
             else Link(self._after(message), self._offset(message), message.seq)
         )
 
-    def _must_resend(self) -> bool:
+    def _must_resend(self, seen: Evidence, gap: tuple[Offset, int] | None) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.
 
         Raise SinkRefused if the operator has not passed --acked.
         """
         if (choice := self._acked()) is None:
-            leader = ", a change of leader" if self._clustered else ""
-            raise self._refusal(
-                f"messages on {self._subject} may be missing from the stream {self._stream}, and "
-                "the forwarder cannot tell whether a reader removed them or the server lost them. "
-                f"This happens after a server restart{leader}, a rollback, a lowered limit, a "
-                "period with an unsafe stream setting, a replacement of the stream, or a switch to "
-                "another sink and back, and if the server reports lost messages. "
-                "If no unread message was lost, pass --acked skip. Otherwise, pass --acked resend "
-                "to send the acked items again and count those that are no longer stored as lost"
-            )
+            raise self._refusal(seen.explain(self._stream, self._subject, gap, self._in_doubt))
         return choice == "resend"
 
     async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
@@ -636,10 +621,10 @@ class NatsSubject:
         """
         if self._confirmed is None or self.receipt < 0:
             return False
-        seq, _, reordered, created, *_ = Receipt.unpack(self.receipt)
-        if seq and (message := await self._message(seq=seq)):
-            own = message.subject == self._subject
-            return bool(own and (reordered or self._offset(message) >= self._confirmed))
+        saved, end = Receipt.unpack(self.receipt), self._confirmed
+        if (seq := saved.seq) and (offset := self._own_offset(await self._message(seq=seq))):
+            displaced = find_displacement(saved, end, offset, seq)
+            return not displaced and bool(saved.reordered or offset >= end)
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
         # older message remains, the confirmed one was lost. The stream's sequence counter cannot
         # show this, because a crashed server may keep the counter but lose messages.
@@ -647,7 +632,7 @@ class NatsSubject:
         if older and not self._readers_remove and not self._offset_read:
             return False
         found, current, *_ = await self._stream_info()
-        if created not in (0, current):
+        if saved.created not in (0, current):
             return False
         return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
 
@@ -671,6 +656,12 @@ class NatsSubject:
             )
         return int(offset[0]), int(offset[1])
 
+    def _own_offset(self, message: Any) -> Offset | None:
+        """Return a message's offset, (0, 0) if it has another subject, or None for no message."""
+        if message is None:
+            return None
+        return self._offset(message) if message.subject == self._subject else _NO_OFFSET
+
     def _after(self, message: Any) -> Offset:
         epoch, _, seq = message.headers[AFTER].partition(":")
         return int(epoch), int(seq)
@@ -678,13 +669,15 @@ class NatsSubject:
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
         await self._check_settings()
-        batch = self._within_limits(batch)
+        batch = within_limit(batch, self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the
             # subject's first message or before the record that was confirmed earlier. To avoid such
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
             batch = below[:1] if self._last == _NO_OFFSET else below
+        if self._clustered and self._may_be_rejected and batch[0].offset <= self._offered:
+            batch = batch[:1]  # Later records would overtake one that needs another id.
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
         while len(batch) > 1 and not has_capacity(self._config, self._state, batch, free):
             batch = batch[: len(batch) // 2]
@@ -707,13 +700,17 @@ class NatsSubject:
         """
         acks: dict[int, Any] = {}
         pending, salt = list(range(len(batch))), 0
+        self._may_be_rejected = False
         while pending:
             acks |= await self._exchange(batch, pending, salt)
-            pending = [
-                number
-                for number in pending
-                if acks[number].get("duplicate") and await self._is_gone(acks[number].get("seq"))
-            ]
+            pending = [number for number in pending if acks[number].get("duplicate")]
+            unnumbered = any(not acks[number].get("seq") for number in pending)
+            if unnumbered and self._clustered and not self._may_be_rejected:
+                # The original was rejected or is still being replicated. Rule out the latter.
+                await self._await_replication()
+                self._may_be_rejected = True
+                continue
+            pending = [n for n in pending if not await self._is_at(batch[n], acks[n].get("seq"))]
             salt += 1  # Send these records again under another id.
         accepted = count_accepted([acks[number] for number in range(len(batch))])
         await self._check_nothing_discarded()
@@ -723,16 +720,19 @@ class NatsSubject:
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
 
-    async def _is_gone(self, seq: int | None) -> bool:
-        """Return whether the original of a message that was dropped as a duplicate is gone.
+    async def _is_at(self, record: Record, seq: int | None) -> bool:
+        """Return whether the stream stores the record under this sequence number."""
+        return bool(seq) and self._own_offset(await self._message(seq=seq)) == record.offset
 
-        `seq` is the stream sequence number of the original, as reported by the server.
+    async def _await_replication(self) -> None:
+        """Wait until the leader has stored or rejected every message that it has received.
+
+        A message with an impossible condition is rejected only after all earlier ones are applied.
         """
-        # The server reports no sequence number if the earlier message is still being replicated, or
-        # if it was discarded because no consumer was interested in it.
-        if not seq:
-            return not self._clustered
-        return await self._message(seq=seq) is None
+        headers = {"Nats-Expected-Last-Sequence": str(1 << 59)}
+        reply = await self._client.request(self._subject, b"", self.write_timeout, headers=headers)
+        if (ack := json.loads(reply.data)).get("error", {}).get("err_code") != WRONG_LAST_SEQUENCE:
+            raise SinkUnavailable(describe_rejection(ack))
 
     async def _exchange(
         self, batch: Sequence[Record], numbers: Sequence[int], salt: int
@@ -755,28 +755,8 @@ class NatsSubject:
         await self._answered.wait()
         return self._acks
 
-    def _within_limits(self, batch: Sequence[Record]) -> Sequence[Record]:
-        """Return the records before the first one that exceeds the server's size limits.
-
-        Raise RecordRefused if the first record of the batch exceeds them.
-        """
-        for number, record in enumerate(batch):
-            if reason := self._exceeded_limit(record):
-                if number:
-                    return batch[:number]
-                raise RecordRefused(reason)
-        return batch
-
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
-        return list(map(self._exceeded_limit, batch))
-
-    def _exceeded_limit(self, record: Record) -> str | None:
-        (limit, bound), size = self._size_max, message_size(record)
-        if size > limit:
-            return f"{len(record.body)} bytes and headers exceed {bound}, {limit}"
-        if size - len(record.body) > _HEADERS_MAX:
-            return "the headers exceed 64 KiB as JSON; put large values into the body"
-        return None
+        return [find_excess(record, self._size_max) for record in batch]
 
     async def _note_ack(self, message: Any) -> None:
         batch_id, number = map(int, message.subject.split(".")[-2:])

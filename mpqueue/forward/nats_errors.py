@@ -13,6 +13,7 @@ from mpqueue.forward.sink import LoginFailed, RecordRefused, SinkError, SinkRefu
 _TOO_LARGE = (10054, 10097)  # The error codes for an oversized message and for oversized headers.
 _NO_JETSTREAM = (10039, 10076)  # JetStream is disabled for the account or for the server.
 _NO_STREAM = 10059
+WRONG_LAST_SEQUENCE = 10071
 FORBIDDEN = "permissions violation"
 NO_LEADER = "JetStream has no leader; check that a majority of the cluster's servers are running"
 NO_GREETING = (
@@ -29,6 +30,14 @@ def check_leader(info: Any) -> None:
         raise SinkUnavailable(NO_LEADER)
 
 
+def describe_rejection(response: Any) -> str:
+    """Return the reason why the server did not store a message."""
+    text: str = response.get("error", {}).get("description", "a message was not stored")
+    if text.startswith(("maximum bytes", "maximum messages", "resource limits exceeded")):
+        return f"the stream is full ({text}); remove processed messages or raise the limit"
+    return text
+
+
 def count_accepted(responses: Sequence[Any]) -> int:
     """Return the number of leading messages that the server has acknowledged.
 
@@ -39,9 +48,7 @@ def count_accepted(responses: Sequence[Any]) -> int:
         error = response.get("error", {})
         if not error and response.get("seq"):  # Only stored messages get a sequence number.
             continue
-        text = error.get("description", "a message was not stored")
-        if text.startswith(("maximum bytes", "maximum messages", "resource limits exceeded")):
-            text = f"the stream is full ({text}); remove processed messages or raise the limit"
+        text = describe_rejection(response)
         if error.get("err_code") not in _TOO_LARGE:
             raise SinkUnavailable(text)
         if number:

@@ -34,6 +34,11 @@ class Limits:
         self._seen.add(self._current)
         return not self._allows(previous)
 
+    def describe(self) -> str:
+        """Return the current limits that may have removed messages, or "" if there are none."""
+        limits = zip(("max_msgs", "max_bytes"), self._current, strict=True)
+        return " and ".join(f"{name}={value}" for name, value in limits if value < math.inf)
+
     def to_save(self, ids: Iterable[str]) -> set[str]:
         """Return the server ids to save in a receipt."""
         return _labeled(ids, [self._current])

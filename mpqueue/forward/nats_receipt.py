@@ -10,7 +10,7 @@ whenever it starts. After a failover, two servers still have their saved ids. Af
 a restored disk, they do not, and the sink needs other evidence that nothing was lost. Any one of
 the following is enough. If there is none, the operator must choose whether to resend.
 
-- `drained` shows that all confirmed messages had already been removed at the last check.
+- `undrained` is false, so all confirmed messages had already been removed at the last check.
 - `removed` shows that no message has disappeared from the stream since then.
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
@@ -22,11 +22,13 @@ sink discards the whole receipt, and accepts only an unbroken chain. It then rea
 the subject, because an incomplete copy of a stream does not list the missing messages as removed.
 
 After a power cut on the queue's machine, the saved receipt can be older than the last confirmed
-message. This is safe: the sink then compares the stream with an earlier check. `drained` applies to
-one confirmed offset, so an old receipt cannot hide the loss of a later message.
+message. This is safe: the sink then compares the stream with an earlier check. `undrained` applies
+only to `offset`, so an old receipt cannot hide the loss of a later message.
 
-`seq` reveals that the stream was rolled back. In that case the stream has not reached that sequence
-number, or has a different message there.
+The message at `seq` must be exactly the one that `offset` identifies. If the stream has a different
+message there, or has not reached that number, it was rolled back or its leader is a replica that
+has omitted messages and renumbered the rest. The server lists no message as removed in that case,
+so the sink reads the whole chain.
 
 `repairing` is set while the messages after a gap are being resent. The subject's newest messages
 then do not show how far the repair has come, so the sink offset is taken from the receipt.
@@ -55,9 +57,12 @@ from mpqueue._model.offset import Offset
 REMOVED_MODULUS = (1 << 23) - 15
 """A prime, because the number of messages in a lost file is often a power of two."""
 
-_CREATED_BITS, _SERVER_BITS, _DRAINED_BITS = 32, 24, 16
+DISTRUSTED = 1
+"""The value of `Receipt.servers` after the sink has refused the stream."""
+
+_CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
-_WIDTHS = (46, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _DRAINED_BITS)
+_WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
 
 
 class Receipt(NamedTuple):
@@ -65,6 +70,8 @@ class Receipt(NamedTuple):
 
     seq: int
     """The highest stream sequence number on which the confirmation depends."""
+    undrained: int
+    """Whether the subject still had messages. It has no meaning if `offset` is 0."""
     repaired: int
     """Whether an earlier state of the subject may have a gap."""
     reordered: int
@@ -77,8 +84,8 @@ class Receipt(NamedTuple):
     """Whether the subject has later messages that follow a gap."""
     removed: int = 0
     """The number of messages that the stream has ever removed, modulo REMOVED_MODULUS."""
-    drained: int = 0
-    """A hash of the confirmed offset if the subject had no messages left, or else 0."""
+    offset: int = 0
+    """A hash of the confirmed offset. Earlier versions saved 0 unless the subject was drained."""
 
     def has_survivor(self, ids: Iterable[str]) -> bool:
         """Return whether `ids` includes two of the saved servers, or the only saved one."""
@@ -106,23 +113,6 @@ def for_stream(receipt: int, created: int) -> int:
     return receipt if not receipt or Receipt.unpack(receipt).created == created else NO_EVIDENCE
 
 
-def was_drained(receipt: int, confirmed: Offset) -> bool:
-    """Return whether the receipt proves that readers had removed every confirmed message."""
-    return receipt > 0 and Receipt.unpack(receipt).drained == hash_offset(confirmed)
-
-
-def may_have_lost(receipt: int, confirmed: Offset, running: Iterable[str], weak: bool) -> bool:
-    """Return whether a missing message may have been lost, and not removed by a reader.
-
-    `receipt` is a result of `for_stream()`, and `running` has the ids of the stream's servers.
-    `weak` is true if the operator accepts the losses that a restart of this stream can cause.
-    """
-    if receipt == NO_EVIDENCE:
-        return True
-    survived = Receipt.unpack(receipt).has_survivor(running)
-    return bool(receipt) and not (survived or weak or was_drained(receipt, confirmed))
-
-
 def without_survivor(created: int | None, receipt: int) -> int:
     """Return `receipt`, changed so that no running server matches it.
 
@@ -132,7 +122,7 @@ def without_survivor(created: int | None, receipt: int) -> int:
     saved = Receipt.unpack(receipt)
     if not saved.servers or created not in (None, saved.created):
         return receipt
-    changed = saved._replace(servers=1).pack()
+    changed = saved._replace(servers=DISTRUSTED).pack()
     return ~changed if receipt < 0 else changed
 
 
@@ -148,8 +138,8 @@ def hash_servers(ids: Iterable[str]) -> int:
 
 
 def hash_offset(offset: Offset) -> int:
-    """Return a nonzero value for `Receipt.drained`. Nearby offsets have different values."""
-    return sum(offset) % ((1 << _DRAINED_BITS) - 15) + 1
+    """Return a nonzero value for `Receipt.offset`. Nearby offsets have different values."""
+    return sum(offset) % ((1 << _OFFSET_BITS) - 15) + 1
 
 
 def _hash(text: str, bits: int) -> int:

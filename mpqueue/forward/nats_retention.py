@@ -15,8 +15,13 @@ from typing import Any
 from nats.js import api
 
 from mpqueue.forward.record import Record
+from mpqueue.forward.sink import RecordRefused
 
 _OVERHEAD = 512
+_HEADERS_MAX = 65_535
+_REPLICATES_LIMITS = (2, 15)
+"""The oldest version that was tested to keep its replicas identical when a limit changes."""
+
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
 
@@ -38,7 +43,8 @@ _ALWAYS_SAFE = frozenset(
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
 _LIMIT = (
     "so it can discard unread messages; either remove the limit or replace it with max_msgs and "
-    "discard=new (max_bytes with discard=new is safe only in NATS 2.10.5 or later)"
+    "discard=new (max_bytes with discard=new is safe only in NATS 2.10.5 or later, and a cluster "
+    "needs NATS 2.15 or later for either limit)"
 )
 _EXPLANATIONS = {
     **dict.fromkeys(("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"), _LIMIT),
@@ -102,6 +108,14 @@ def find_weakness(
             "every write, so a power cut on one replica can lose confirmed messages; upgrade to "
             "2.10 or later and set sync_interval: always"
         )
+    # A consumer can read from such a replica, but the sink can check only the leader.
+    limits = [f"{name}={config[name]}" for name in ("max_msgs", "max_bytes") if config[name] > 0]
+    if clustered and limits and version < _REPLICATES_LIMITS:
+        return (
+            f"the replicated stream {stream} has {limits[0]}, and in NATS {version[0]}.{version[1]}"
+            " a replica can omit confirmed messages if it is down when a limit changes; upgrade to "
+            "2.15 or later, or remove the limit while all replicas are running"
+        )
     return None
 
 
@@ -145,6 +159,35 @@ def has_capacity(
             (state.messages, len(batch), config.max_msgs),
         )
     )
+
+
+def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
+    """Return the size of the largest message that an empty stream accepts, and the limit's name."""
+    limits = (
+        (max_payload, "the server's max_payload"),
+        (config.max_msg_size or 0, "the stream's max_msg_size"),
+        (config.max_bytes or 0, "the stream's max_bytes"),
+    )
+    return min(limit for limit in limits if limit[0] > 0)
+
+
+def find_excess(record: Record, limit: tuple[int, str]) -> str | None:
+    """Describe why a record is too large, or return None. `limit` comes from `size_limit()`."""
+    if (size := message_size(record)) > limit[0]:
+        return f"{len(record.body)} bytes and headers exceed {limit[1]}, {limit[0]}"
+    if size - len(record.body) > _HEADERS_MAX:
+        return "the headers exceed 64 KiB as JSON; put large values into the body"
+    return None
+
+
+def within_limit(batch: Sequence[Record], limit: tuple[int, str]) -> Sequence[Record]:
+    """Return the records before the first oversized one. Raise RecordRefused if there are none."""
+    for number, record in enumerate(batch):
+        if reason := find_excess(record, limit):
+            if number:
+                return batch[:number]
+            raise RecordRefused(reason)
+    return batch
 
 
 def message_size(record: Record) -> int:

@@ -16,6 +16,7 @@ from nats.js import errors as js_errors
 
 from mpqueue.forward.nats_errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
+from mpqueue.forward.url import redacted, servers, shared_login
 
 _PING = "$SYS.REQ.ACCOUNT.PING.STATZ"  # Every server answers this request from any account.
 _PING_INTERVAL_S = 1.0
@@ -23,6 +24,27 @@ _CONTACT_NS = 10**9  # A replica answers a heartbeat at this interval.
 _LATE_REPLY_S = 0.25
 _UNSYNCED = timedelta(minutes=5)  # NATS syncs every two minutes by default, and Linux more often.
 _READS_MAX = 1 << 14
+
+
+def parse_url(url: str) -> tuple[str, list[str], Any]:
+    """Return the URL without secrets, the URL of each server, and the client's login options."""
+    urls = re.split(r",\s*(?=(?:nats|tls)://)", url)  # The form that other NATS tools accept.
+    listed = [parts for each in urls for parts in servers(each)]
+    name = ",".join(map(redacted, urls))
+    if not all(parts.hostname for parts in listed):
+        raise ValueError("the URL has no host; use nats://HOST")
+    if any(parts.path.strip("/") for parts in listed):
+        raise ValueError("a NATS URL has no path; remove the text after the hosts")
+    if any(parts.query for parts in listed):
+        raise ValueError(
+            "a NATS URL has no options; remove the text from ? onward, and use tls://HOST for "
+            "TLS and TOKEN@HOST for a token"
+        )
+    addresses = [
+        parts._replace(netloc=parts.netloc if parts.port else f"{parts.netloc}:4222").geturl()
+        for parts in listed
+    ]
+    return name, addresses, shared_login(listed)  # The client does not percent-decode a URL.
 
 
 class Servers:

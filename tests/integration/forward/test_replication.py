@@ -136,7 +136,7 @@ def test_a_redis_failover_does_not_silently_undo_a_repair(
 
 
 def test_one_of_three_nats_replicas_is_no_proof_that_nothing_was_lost() -> None:
-    receipt = Receipt(1, False, False, 1, hash_servers("abc"))
+    receipt = Receipt(1, True, False, False, 1, hash_servers("abc"))
     assert [receipt.has_survivor(ids) for ids in ("ab", "abz", "ayz")] == [True, True, False]
 
 

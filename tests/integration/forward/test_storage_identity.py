@@ -79,7 +79,7 @@ def test_the_receipt_of_another_sink_does_not_explain_missing_messages(
     q.put_many([b"1", b"2"])
     forward_once(nats.url, "--create")
     try:
-        drained = Receipt(2, False, False, 1, 1, drained=hash_offset((q.stats().epoch, 2)))
+        drained = Receipt(2, False, False, False, 1, 1, offset=hash_offset((q.stats().epoch, 2)))
         other.receipt = drained.pack()
         run(q, other, acked="skip")
         nats.call(lambda js: js.purge_stream("mpq", keep=1))

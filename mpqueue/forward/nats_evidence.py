@@ -1,0 +1,113 @@
+"""Decide whether missing NATS messages may have been lost, and explain why to the operator.
+
+The sink gathers the evidence, and this module does no I/O. `nats_receipt` describes the rules.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from mpqueue._model.ledger import NO_EVIDENCE
+from mpqueue._model.offset import Offset
+from mpqueue.forward.nats_receipt import DISTRUSTED, Receipt, hash_offset
+
+
+@dataclass
+class Evidence:
+    """The observations of one check of a stream."""
+
+    receipt: int  # A result of `for_stream()`.
+    confirmed: Offset
+    running: set[str]  # The ids of the stream's servers.
+    trusted: set[str]  # The result of `Limits.to_trust()` for those ids.
+    limits: str  # The result of `Limits.describe()`.
+    weak: bool  # Whether the operator accepts that every missing message counts as consumed.
+    corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
+    lost: bool = False  # Whether the server reports a new loss.
+    displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
+
+    @property
+    def drained(self) -> bool:
+        """Whether the receipt proves that readers had removed every confirmed message."""
+        saved = Receipt.unpack(self.receipt)
+        current = self.receipt > 0 and saved.offset == hash_offset(self.confirmed)
+        return current and not saved.undrained
+
+    @property
+    def strict(self) -> bool:
+        """Whether a missing message may have been lost, and not removed by a reader."""
+        if self.receipt == NO_EVIDENCE:
+            return True
+        if not self.receipt or self.weak or self.drained:
+            return False
+        survived = Receipt.unpack(self.receipt).has_survivor(self.trusted)
+        return bool(self.lost or self.displaced or not survived)
+
+    def explain(
+        self, stream: str, subject: str, gap: tuple[Offset, int] | None, asked: bool
+    ) -> str:
+        """Return the message that asks for --acked.
+
+        `gap` has the offset and sequence number of the message before the gap, or is None if the
+        subject is empty. `asked` is true if an earlier run has already asked.
+        """
+        missing = f"all items up to item {self.confirmed[1]}"
+        if self.corrupt:
+            missing = "messages that may have been"
+        elif gap:
+            missing = describe_gap(gap[0]) + (f" (message {gap[1]})" if gap[1] else "")
+        return (
+            f"the stream {stream} lacks {missing} on the subject {subject}. Unread items may be "
+            f"missing, because {self._reason(asked)}. If readers have processed the missing items, "
+            "pass --acked skip. Otherwise, pass --acked resend to send the acked items again and "
+            "count those that the queue no longer stores as lost"
+        )
+
+    def _reason(self, asked: bool) -> str:
+        saved = Receipt.unpack(self.receipt)
+        if self.corrupt or self.lost:
+            return f"the server {'reports lost' if self.lost else 'cannot read some'} messages"
+        if self.displaced:
+            return self.displaced
+        if self.receipt == NO_EVIDENCE:
+            return "this is not the stream that the forwarder last checked"
+        if saved.servers == DISTRUSTED:
+            if asked:
+                return "an earlier run asked for --acked"
+            return "an earlier check found an unsafe stream setting or no stream"
+        if saved.has_survivor(self.trusted):
+            return "the stream's leader may have changed since the last check"
+        if saved.has_survivor(self.running):
+            return f"the stream was limited to {self.limits} after the last check"
+        # The receipt has one hash for a server's id and the limits, so either may have changed.
+        who = "replicas have" if len(self.running) > 1 else "server has"
+        return (
+            f"the {who} restarted since the last check, or the stream's limits "
+            f"(now {self.limits or 'none'}) have changed"
+        )
+
+
+def describe_gap(after: Offset) -> str:
+    """Name the first missing item, given the offset of the item before it or (0, 0)."""
+    return f"the item after item {after[1]}" if any(after) else "the first item"
+
+
+def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:
+    """Describe how the message at `saved.seq` differs from the confirmed one, or return "".
+
+    `found` is the offset of that message, (0, 0) if it has another subject, or None if it does not
+    exist. `end` is the stream's last sequence number. The receipt can describe an earlier item than
+    `confirmed` after a power cut, and a later one if the queue was restored from a backup.
+    """
+    if found is None:
+        text = f"the stream ends at message {end}, but had confirmed message {saved.seq}"
+        return text if end < saved.seq else ""
+    if not any(found):
+        return f"the confirmed message {saved.seq} now belongs to another subject"
+    current = saved.offset == hash_offset(confirmed)
+    if saved.reordered:  # The message filled a gap, so only an upper bound is known.
+        same = found <= confirmed or not current
+    else:
+        same = found == confirmed if current else saved.offset in (0, hash_offset(found))
+    was = f"item {confirmed[1]}" if current and not saved.reordered else "another item"
+    return "" if same else f"message {saved.seq} was confirmed as {was}, but is now item {found[1]}"

@@ -1,0 +1,195 @@
+"""The NATS sink handles renumbered and full streams, and reports what it has observed.
+
+A single server imitates the faults of NATS 2.10 and 2.12 clusters, so no test needs an election.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from brokers import Nats
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once
+from mpqueue.forward import Forwarder, SinkUnavailable, Source, open_sink
+from mpqueue.forward.reconcile import Reconciler
+from test_nats_removals import (
+    FIVE,
+    clustered,
+    create_stream,
+    nats,
+    restart_without,
+    server,
+    stored_bodies,
+)
+
+__all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
+
+MORE = [b"6", b"7", b"8"]
+
+
+@pytest.fixture
+def replica(nats: Nats, clustered: None) -> Iterator[Nats]:
+    """Provide a server on which a recreated stream appears to be a replica of the original."""
+    with mock.patch("mpqueue.forward.nats.hash_created", return_value=1):
+        yield nats
+
+
+def omit(nats: Nats, *numbers: int) -> None:
+    """Rebuild the stream without some messages, so that the later ones are renumbered."""
+
+    async def rebuild(js: Any) -> None:
+        info = await js.stream_info("mpq")
+        kept = [seq for seq in range(1, info.state.last_seq + 1) if seq not in numbers]
+        messages = [await js.get_msg("mpq", seq) for seq in kept]
+        await js.delete_stream("mpq")
+        await js.add_stream(info.config)
+        for message in messages:
+            await js.publish(message.subject, message.data or b"", headers=message.headers)
+
+    nats.call(rebuild, timeout=60)
+
+
+def send_unconfirmed(nats: Nats, forward_once: ForwardOnce) -> None:
+    with mock.patch.object(Reconciler, "confirm", side_effect=SinkUnavailable("stopped")):
+        forward_once(nats.url, "--retry-timeout", "0s", code=74)
+
+
+@pytest.mark.parametrize(
+    ("retention", "gone", "choice"),
+    [
+        ("limits", 3, "resend"),
+        ("limits", 3, "skip"),
+        ("limits", 5, "resend"),
+        ("workqueue", 2, "resend"),
+    ],
+)
+def test_a_batch_in_flight_does_not_hide_that_the_leader_omitted_a_message(
+    replica: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    retention: str,
+    gone: int,
+    choice: str,
+) -> None:
+    q = open_queue()
+    create_stream(replica, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
+    q.put_many(FIVE)
+    forward_once(replica.url)
+    q.put_many(MORE)
+    send_unconfirmed(replica, forward_once)
+    omit(replica, gone)
+    text = forward_once(replica.url, code=7)
+    assert f"lacks the item after item {gone - 1} (message {gone - 1})" in text
+    assert "message 5 was confirmed as item 5, but is now item 6" in text
+    forward_once(replica.url, "--acked", choice)
+    assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(replica.url)
+    assert {*FIVE, *MORE} - stored_bodies(replica) == ({b"3"} if choice == "skip" else set())
+
+
+def test_resending_the_newest_message_does_not_hide_an_older_omission(
+    replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    for items in (FIVE, MORE):
+        q.put_many(items)
+        forward_once(replica.url, "--create")
+    omit(replica, 2, 8)
+    assert "ends at message 6, but had confirmed message 8" in forward_once(replica.url, code=7)
+
+
+def test_renumbering_needs_no_choice_if_the_subject_is_complete(
+    replica: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    q = open_queue()
+    create_stream(replica, 1)
+    q.put_many(FIVE)
+    forward_once(replica.url)
+    q.put_many(MORE)
+    send_unconfirmed(replica, forward_once)
+    omit(replica, 1)
+    assert "0 sent, 3 skipped, 0 resent, 0 lost" in forward_once(replica.url)
+
+
+@pytest.mark.usefixtures("clustered")
+@pytest.mark.parametrize("limit", ["max_msgs", "max_bytes"])
+def test_a_limit_is_refused_if_replicas_can_diverge(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, limit: str
+) -> None:
+    create_stream(nats, discard="new", **{limit: 10_000})
+    open_queue()
+    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 12, 1)):
+        assert f"{limit}=10000, and in NATS 2.12" in forward_once(nats.url, code=7)
+        forward_once(nats.url, "--allow-weak")
+    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 15, 0)):
+        forward_once(nats.url)
+
+
+@pytest.mark.usefixtures("clustered")
+@pytest.mark.parametrize("fate", ["rejected", "replicating"])
+def test_items_whose_ids_the_server_remembers_arrive_once_and_in_order(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, fate: str
+) -> None:
+    from nats.aio.client import Client
+
+    async def publish(client: Any, subject: str, body: bytes, **options: Any) -> None:
+        headers = options.get("headers") or {}
+        key = headers.get("Nats-Msg-Id")
+        response: dict[str, Any] = {"seq": 0, "duplicate": True}
+        if key and failing:
+            held[key], response = (body, headers), {"error": {"description": "failed"}}
+        if key in held:
+            await original(client, options["reply"], json.dumps(response).encode())
+            return
+        while held and headers and fate == "replicating":  # Earlier messages are applied first.
+            earlier, fields = held.pop(next(iter(held)))
+            await original(client, subject, earlier, headers=fields)
+        await original(client, subject, body, **options)
+
+    held: dict[Any, Any] = {}
+    q, original, failing = open_queue(), Client.publish, True
+    q.put_many(FIVE)
+    with mock.patch.object(Client, "publish", publish):
+        forward_once(nats.url, "--create", "--retry-timeout", "0s", code=74)
+        failing = False
+        q.put_many(MORE)
+        forward_once(nats.url, "--retry-timeout", "0s")
+    assert bodies(nats, q) == FIVE + MORE
+
+
+def test_an_item_that_exceeds_max_bytes_is_dead_lettered(nats: Nats, open_queue: OpenQueue) -> None:
+    q = open_queue()
+    create_stream(nats, discard="new", max_bytes=5000)
+    q.put_many([b"1", bytes(6000), b"2"])
+    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 15, 0)):
+        Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
+    assert (bodies(nats, q), [letter.body for letter in q.dead]) == ([b"1", b"2"], [bytes(6000)])
+
+
+def test_a_gap_is_reported_once(nats: Nats) -> None:
+    warnings: list[str] = []
+    create_stream(nats)
+    headers = {"Nats-Msg-Id": "uuid:1:2", "Mpq-After": "1:1"}
+    nats.call(lambda js: js.publish("mpq.name.uuid", b"", headers=headers))
+    sink = open_sink(nats.url, on_warning=warnings.append)
+    for _ in range(2):
+        sink.open(Source("uuid", "name", "host", None))
+        sink.last_offset()
+        sink.close()
+    assert len(warnings) == 1
+
+
+def test_the_request_for_a_choice_names_the_gap_and_the_event(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
+) -> None:
+    open_queue().put_many(FIVE)
+    forward_once(nats.url, "--create")
+    restart_without(nats, 3)
+    for reason in ("the server has restarted", "an earlier run asked for --acked"):
+        text = forward_once(nats.url, code=7)
+        assert "lacks the item after item 2 (message 2)" in text
+        assert f"because {reason}" in text
