@@ -748,7 +748,10 @@ class RotatingFile:
             else:
                 # After a reboot, resume even if `appending` is false. The write that sets the flag
                 # is not flushed, so a power cut may have undone it.
-                self._resuming = writable and (saved.appending or rebooted)
+                # Later entries also follow if the checkpoint file was replaced by an older copy.
+                last = last_position(fd, size, self._position_of) if self._position_of else None
+                outdated = last is not None and last > self._position
+                self._resuming = writable and (saved.appending or rebooted or outdated)
 
     def _find_inode(self, inode: int) -> str | None:
         """Return the path of the current or rotated file that has this inode, or None."""

@@ -74,6 +74,8 @@ class Command:
 
     def open(self, source: Source) -> None:
         """Implement `Sink.open`."""
+        if not self._runs and self._has_syntax_error():
+            raise SinkRefused("the command has a shell syntax error; check its quoting")
         self._queue = source.uuid
         self._identity = _native.xxh64(os.fsencode(source.uuid + source.name + self.address))
         self._confirmed = source.confirmed
@@ -99,8 +101,6 @@ class Command:
                 return len(batch)
             if code in _CANNOT_RUN:
                 raise SinkRefused(f"the command cannot be run (exit status {code}); check its path")
-            if not self._has_worked and self._has_syntax_error():
-                raise SinkRefused("the command has a shell syntax error; check its quoting")
             if code not in _PERMANENT_FAILURES:
                 cause = (
                     f"exit status {code}" if code > 0 else _SIGNALS.get(-code, f"signal {-code}")

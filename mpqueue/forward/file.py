@@ -29,6 +29,8 @@ _NOT_LOCAL = "the URL does not name a local file; use file:/PATH"
 class LinesFile:
     """A `Sink` that appends to a rotating file."""
 
+    _resends_everything = True  # See Prober._answer_sink().
+
     def __init__(self, url: str, options: SinkOptions) -> None:
         try:
             parts = urlsplit(url)

@@ -361,6 +361,7 @@ class Forwarder:
             on_choice=self._report_choice,
             trust_backup=self._trust_backup,
             warn=warn,
+            count_all=lambda records: sum(map(len, self._in_batches(records))),
         )
 
     def _use_choice(self) -> str | None:
@@ -449,7 +450,7 @@ class Forwarder:
             raise error
         if str(error) != self._last_error:
             self._last_error = str(error)
-            self._warn(f"{self._sink.name}: {error}; retrying")
+            self._warn(f"{self._sink.name}: {str(error).removesuffix('.')}; retrying")
         time.sleep(self._backoff.next())
 
     def _note_success(self) -> None:
@@ -566,7 +567,7 @@ class Forwarder:
                 reconciler.report_resent(self.resent - resent)
 
     def _missing(self, reconciler: Reconciler) -> Iterable[Record]:
-        return reconciler.missing_records(lambda records: sum(map(len, self._in_batches(records))))
+        return reconciler.missing_records()
 
     def _in_batches(self, records: Iterable[Record]) -> Iterable[list[Record]]:
         """Yield batches of records, and send a heartbeat between them."""

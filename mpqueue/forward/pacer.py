@@ -73,7 +73,8 @@ class Pacer:
                     self._extended_s = _STEP * timeout_s
                 else:
                     remedy += " or reduce --batch"
-                error.args = (f"{error}; if the link or the sink is slow, {remedy}",)
+                cause = str(error).removesuffix(".")
+                error.args = (f"{cause}; if the link or the sink is slow, {remedy}",)
             raise
         finally:
             self._set_timeout(self._timeout_s)

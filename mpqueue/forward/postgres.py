@@ -23,8 +23,8 @@ the former only if the table is stored in the same files as at the last check. T
 it saves the identity of the table and its files in its receipt. TRUNCATE replaces the files, and so
 does making the table unlogged, which lets a crash empty it. If the files have changed, the operator
 decides whether to resend, because no sample of rows can prove that the table is complete.
-Replacing a partition counts as a change of the files, unless readers had deleted all of the queue's
-rows from the same table. See `postgres_receipt` and `postgres_partitions`.
+Replacing a partition counts as a change of the files. A change is harmless if readers had deleted
+all of the queue's rows from the same table. See `postgres_receipt` and `postgres_partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -57,7 +57,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
-from mpqueue.forward.postgres_copy import Copy
+from mpqueue._sinks.database import text as as_text
+from mpqueue.forward.postgres_copy import Copy, check_types
 from mpqueue.forward.postgres_hosts import (
     Hosts,
     Server,
@@ -153,13 +154,15 @@ _REQUIREMENTS = {
     ),
 }
 """The conditions that both tables and all partitions must meet, with the error text for each."""
+_TREE = (
+    "ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) || 'mpq_message'::regclass::oid"
+)
 # Lists each table that does not meet the requirements, with the index of the first unmet one.
 _UNSAFE = (
     "SELECT * FROM (SELECT oid::regclass, array_position(ARRAY["
     + ", ".join(_REQUIREMENTS)
     + "], false) - 1 AS unmet FROM pg_class AS c "
-    "WHERE oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_tree('mpq_message')) "
-    "|| ARRAY['mpq_message'::regclass::oid, 'mpq_source'::regclass::oid])) AS t WHERE unmet >= 0"
+    f"WHERE oid = ANY ({_TREE} || 'mpq_source'::regclass::oid)) AS t WHERE unmet >= 0"
 )
 _FOUND_UNSAFE, _FOUND_DISCARDED = "55Q01", "55Q02"  # The SQLSTATEs that _VERIFY raises.
 _VERIFY = (
@@ -176,13 +179,16 @@ _TRIGGERS = (
     "'mpq_message'::regclass OR tgrelid IN (SELECT relid FROM pg_partition_tree('mpq_message')))"
 )
 _MOVED = "another session has changed this queue's row in mpq_source, or altered a table"
-# The file number of mpq_message, or NULL if the table was never truncated or rewritten.
-_FILE = "nullif(pg_relation_filenode('mpq_message'), 'mpq_message'::regclass::oid)"
+# An unpartitioned table is listed as its own only partition.
 _PARTITIONS = (
-    "(SELECT coalesce(string_agg(concat_ws(' ', oid, pg_relation_filenode(oid), "
-    "md5(pg_get_expr(relpartbound, oid))), chr(10)), '') "
-    "FROM pg_partition_tree('mpq_message') JOIN pg_class ON oid = relid "
-    "WHERE isleaf AND level > 0)"
+    "(SELECT coalesce(string_agg(concat_ws(' ', oid, coalesce(pg_relation_filenode(oid), oid), "
+    "coalesce((SELECT min(inhparent) FROM pg_inherits WHERE inhrelid = oid), 0), "
+    "to_json(coalesce(pg_get_expr(relpartbound, oid), ''))), chr(10)), '') FROM pg_class "
+    f"WHERE relkind <> 'p' AND oid = ANY ({_TREE}))"
+)
+_CONSTRAINT = (
+    "SELECT coalesce(pg_get_partition_constraintdef(%(oid)s::oid), 'true') "
+    "WHERE pg_relation_size(%(oid)s::oid) > 0"
 )
 # The text of a partition's bounds depends on these settings.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
@@ -191,7 +197,7 @@ _ALL_FILES = (
     "' ' ORDER BY relid) FROM pg_partition_tree('mpq_message'))"
 )
 _IDENTITY = (
-    f"concat_ws(' ', 'mpq_message'::regclass::oid, {_FILE}, "
+    "concat_ws('/', 'mpq_message'::regclass::oid, "
     "(SELECT oid FROM pg_database WHERE datname = current_database()), "
     # Identify the transaction that created the table. It wrote the pg_depend row that links the
     # table to its row type, and that row is never updated.
@@ -244,6 +250,8 @@ _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a w
 
 class PostgresTables:
     """A `Sink` that copies records into a PostgreSQL table."""
+
+    _resends_everything = True  # See Prober._answer_sink().
 
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
@@ -377,7 +385,8 @@ class PostgresTables:
             )
 
     def _check_tables(self) -> None:
-        """Raise SinkRefused if a table fails `_REQUIREMENTS` and `allow_weak` is not set."""
+        """Raise SinkRefused if a column has the wrong type or a table fails `_REQUIREMENTS`."""
+        check_types(self._session, self._options.allow_weak)
         if not self._options.allow_weak and (found := self._session.execute(_UNSAFE).fetchone()):
             table, unmet = found
             problem = list(_REQUIREMENTS.values())[unmet].format(table)
@@ -405,7 +414,9 @@ class PostgresTables:
         )
         identity += self._server.cluster.encode()
         timeline, empty = read_timeline(self._session), oldest is None
-        receipt, replaced = renew(self.receipt, identity, listing, last[1], empty, timeline)
+        receipt, replaced = renew(
+            self.receipt, identity, listing, last[1], empty, timeline, self._has_rows
+        )
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
@@ -414,6 +425,17 @@ class PostgresTables:
             )
         self.receipt = receipt
         return replaced
+
+    def _has_rows(self, partition: int) -> bool:
+        """Return whether the partition with this OID may have rows of this queue."""
+        if not (found := self._session.execute(_CONSTRAINT, {"oid": partition}).fetchone()):
+            return False
+        # Select by the bounds, because the user may have no privileges on the partition itself.
+        rows = f"mpq_message WHERE queue = '{self._queue}' AND ({as_text(found[0])})"
+        try:
+            return bool(self._session.execute(f"SELECT FROM {rows} LIMIT 1").rowcount)
+        except errors.InsufficientPrivilege:
+            return not self._options.allow_weak
 
     @property
     def _repair_key(self) -> uuid.UUID:
@@ -468,9 +490,10 @@ class PostgresTables:
             epoch, next_seq = row or (0, 0)
             last = epoch, next_seq - 1
             replaced = self._table_was_replaced(last)
-            if self._in_doubt or (replaced and (epoch or self._has_sent)):
-                if resend := bool(epoch and self._must_resend(replaced)):
-                    epoch = next_seq = 0
+        if self._in_doubt or (replaced and (epoch or self._has_sent)):
+            if resend := bool(epoch and self._must_resend(replaced)):  # This can read the queue.
+                epoch = next_seq = 0
+            with self._errors(), self._watchdog.limit():
                 token = uuid.uuid4().hex
                 self._session.execute(_REPAIR, [self._queue, resend, self._repair_key, token])
                 self._table_was_replaced((epoch, next_seq - 1))  # Add the token to the receipt.

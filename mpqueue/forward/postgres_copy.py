@@ -9,10 +9,39 @@ from __future__ import annotations
 
 import contextlib
 import select
+from typing import Any
 
 from psycopg import OperationalError, errors
+from psycopg.postgres import types
 from psycopg.pq import DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
+
+from mpqueue.forward.sink import SinkRefused
+
+_KEY = {"queue": "uuid", "epoch": "bigint"}
+_VALUES = {"payload": "bytea", "headers": "json", "enqueued_at": "timestamptz"}
+_TYPES = [
+    *(("mpq_message", *column) for column in {**_KEY, "seq": "bigint", **_VALUES}.items()),
+    *(("mpq_source", *column) for column in {**_KEY, "next_seq": "bigint"}.items()),
+]
+# This query needs no privileges, and the server describes a domain by its base type.
+_DESCRIBE = "SELECT " + ", ".join(f"(NULL::{table}).{column}" for table, column, _ in _TYPES)
+_EXIST = "SELECT 'mpq_message'::regclass, 'mpq_source'::regclass"  # Raises UndefinedTable.
+_FULL_PRECISION = (-1, 6)  # The type modifiers with which a timestamp keeps its microseconds.
+
+
+def check_types(session: Any, allow_weak: bool) -> None:
+    """Raise SinkRefused if a column has the wrong type, because binary COPY does not convert."""
+    result = session.execute(f"WITH tables AS ({_EXIST}) {_DESCRIBE}").pgresult
+    for number, (table, column, wanted) in enumerate(_TYPES):
+        accepted = [types[wanted].oid]
+        # Headers are ASCII, but a text column can reject a payload or change its encoding.
+        if column == "headers" or (column == "payload" and allow_weak):
+            accepted.append(types["text"].oid)
+        if result.ftype(number) not in accepted or result.fmod(number) not in _FULL_PRECISION:
+            raise SinkRefused(
+                f"the type of {table}.{column} can change or reject values; change it to {wanted}"
+            )
 
 
 class Copy:

@@ -300,9 +300,15 @@ class Prober:
         self._on_choice(problem)
         return self._acked()
 
-    def _answer_sink(self) -> str | None:
+    def _answer_sink(self, after: Position) -> str | None:
         self._sink_asked = True
+        # Such a sink resets its offset as soon as it has the answer, so a refusal must come first.
+        if self._acked() == "resend" and getattr(self._sink, "_resends_everything", False):
+            self._require_resendable(after)
         return self._choice(_SINK_IS_UNSURE)
+
+    def _require_resendable(self, after: Position) -> None:
+        """Raise if the run would refuse to resend the records after this position."""
 
     def _require_choice(self, problem: str) -> str:
         if (choice := self._choice(problem)) is None:
@@ -332,7 +338,7 @@ class Prober:
         source = Source(
             uuid, name, host, state.offset, queue._files_uuid, state.receipt, renamed
         )._replace(
-            acked=self._answer_sink,
+            acked=partial(self._answer_sink, share[0]),
             in_doubt=bool(self._file.state.in_doubt and state.receipt),
             offered=(state.offered_epoch, state.offered_seq),
             sent=partial(self.ledger.between_seqs, *share),

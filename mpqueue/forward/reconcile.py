@@ -20,6 +20,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
 from operator import attrgetter, itemgetter
 from typing import Any
 
@@ -28,6 +29,7 @@ from mpqueue._core.queue import Queue
 from mpqueue._model.ledger import (
     Change,
     Kind,
+    Ledger,
     Position,
     check_bases,
     end_of,
@@ -82,11 +84,13 @@ class Reconciler(Prober):
         on_choice: Callable[[str], object],
         trust_backup: bool,
         warn: Callable[[str], object],
+        count_all: Callable[[Iterator[Record]], int],
     ) -> None:
         super().__init__(queue, offsets, sink, file, name, acked, on_choice)
         self._strict = strict
         self._trust_backup = trust_backup
         self._warn = warn
+        self._count_all = count_all  # Counts records, and sends heartbeats meanwhile.
         # The state file on disk already says that items up to this offset may have been sent, so
         # this run can send them without syncing that file again.
         self._permitted: Offset = (0, 0)
@@ -291,7 +295,7 @@ class Reconciler(Prober):
                 file.save(file.state._replace(missing=missing))
             bases = tuple(base._replace(receipt=distrust(base.receipt)) for base in file.bases)
             state = file.state._replace(receipt=distrust(file.state.receipt))
-            if self._sink_asked and isinstance(error, SinkRefused):
+            if self._sink_asked and isinstance(error, (SinkRefused, SinkLost)):
                 state = state._replace(in_doubt=1)
             if (bases, state) != (file.bases, file.state):
                 file.rebase(bases)
@@ -397,19 +401,28 @@ class Reconciler(Prober):
 
     # ---- Records that the sink has lost
 
-    def missing_records(self, count_all: Callable[[Iterator[Record]], int]) -> Iterator[Record]:
-        """Return the lost records that can be resent. `count_all` counts them for `strict`.
+    def missing_records(self) -> Iterator[Record]:
+        """Return the lost records that can be resent.
 
         Raises:
             SinkLost: `strict` is set, and some lost records cannot be resent.
         """
-        arguments = self._queue, self.ledger, self._file.state.offered_time, self._note_undecodable
-        if self._strict:
-            change = self._diagnose(self.ledger.write_off())
-            available = count_all(history.missing_records(*arguments))
-            if change.lost > available:
-                raise SinkLost(self._describe_loss(change.lost - available, change.exact))
-        return history.missing_records(*arguments)
+        self._require_resendable(self.ledger.sink)
+        return self._resendable(self.ledger)
+
+    def _resendable(self, ledger: Ledger) -> Iterator[Record]:
+        latest = self._file.state.offered_time
+        return history.missing_records(self._queue, ledger, latest, self._note_undecodable)
+
+    def _require_resendable(self, after: Position) -> None:
+        if not self._strict:
+            return
+        ledger = copy(self.ledger)
+        ledger.sink = after
+        change = self._diagnose(ledger.write_off())
+        if (lost := change.lost - self._count_all(self._resendable(ledger))) > 0:
+            error = SinkLost(self._describe_loss(lost, change.exact and not self._sink_asked))
+            raise error._with_offset(offset_of(after))
 
     def _note_undecodable(self, error: CodecError) -> None:
         cause = error.__cause__  # The message of any other error could quote the item.
