@@ -41,6 +41,7 @@ class Feed:
         self._max_items = max_items
         self._max_bytes = max_bytes
         self._current: Batch | None = None
+        self._settled: Batch | None = None
         self._prefetched: Batch | Exception | None = None
 
     def take(self, linger: float, timeout: float | None) -> Batch | None:
@@ -48,6 +49,8 @@ class Feed:
 
         The previous batch must be settled. An error from prefetching is raised here.
         """
+        # Freeing a batch takes time, so leave that to prefetch(), when the server is busy.
+        self._settled = self._current if self._prefetched else None
         prefetched, self._prefetched, self._current = self._prefetched, None, None
         if isinstance(prefetched, Exception):
             raise prefetched
@@ -60,6 +63,7 @@ class Feed:
         A full batch suggests that more items are waiting. If reserving raises a queue error or
         OSError, the error is saved for `take()` to raise.
         """
+        self._settled = None
         backlog = self._current and len(self._current.items) == self._max_items
         if backlog and self._prefetched is None:
             try:
@@ -69,6 +73,7 @@ class Feed:
 
     def release(self) -> None:
         """Return the unsettled items of the current and the prefetched batch to the queue."""
+        self._settled = None
         if self._current is not None:
             _release(self._current.items)
             self._current = None

@@ -159,6 +159,8 @@ def reconstruct(queue: Queue[Any], ledger: Ledger, state: State) -> tuple[Change
     Returns:
         The change that adds the unrecorded positions, and the last confirmed position.
     """
+    if not (ledger.end or any(state.offered) or state.seq or state.since):
+        return Change(0, 0), 0  # Nothing was sent, so avoid reading the queue's files.
     recorded = ledger.spans[-1].last if ledger.spans else 0
     unconfirmed = ledger.between(ledger.confirmed, recorded)
     spans = [span._replace(kind=Kind.PRESUMED) for span in unconfirmed]
