@@ -83,8 +83,11 @@ def _with_identity(key: str, body: bytes, headers: Mapping[str, str]) -> dict[st
 
 
 @functools.lru_cache(4096)
-def _versions(key: str) -> set[int]:
-    """Return the hashes of the bodies that this process recently put with a `once-id`."""
+def _versions(key: str) -> set[tuple[int, int]]:
+    """Return the outputs that this process recently put with a `once-id`.
+
+    Each is the hash of a body, and the input's sequence number if it was requeued or else 0.
+    """
     return set()
 
 
@@ -191,13 +194,15 @@ def put(
         queue.flush()
     # Record the output last, so that the caller can repeat a put that failed.
     item._outputs.add(key)
-    # A different body may be new work, or a retry that is not deterministic. The retry must still
-    # be deduplicated, so only warn, once for each `once-id`.
+    # A different body, or any output after a requeue, may be either new work or a retry. A retry
+    # must still be deduplicated, so only warn, once for each `once-id`.
     if len(versions := _versions(key)) < 2:
-        versions.add(_native.xxh64(plain))
+        # A redrive also changes the sequence number, but it resets the attempt count.
+        requeued = item.attempts > 1 and not item.id.endswith(f":{item.seq}")
+        versions.add((_native.xxh64(plain), item.seq if requeued else 0))
         if len(versions) == 2:
             log.warn(
-                "%s: an earlier delivery of item %s put a different output with part=%r, so an "
+                "%s: an earlier delivery of item %s already put an output with part=%r, so an "
                 "inbox will discard this one as its duplicate. If this output is new work and not "
                 "a retry, pass a new part to pipeline.put()",
                 queue.path,

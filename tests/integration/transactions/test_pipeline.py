@@ -288,7 +288,7 @@ def test_a_body_is_not_forwarded_to_another_codec(tmp_path: Path, store: bool) -
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_a_changed_output_of_a_requeued_item_is_reported_once(
+def test_a_changed_output_of_a_redelivered_item_is_reported_once(
     pair: Pair, spool: Path, encrypted: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     source, warnings = pair[0], []
@@ -297,6 +297,22 @@ def test_a_changed_output_of_a_requeued_item_is_reported_once(
     with mpqueue.Queue(spool, codec=codec) as queue:
         for part, reading in ("a", 1), ("a", 1), ("b", 2), ("a", 3), ("a", 4):
             pipeline.put(item := _one(source), queue, reading, part=part)
-            source.requeue(item)
-            warnings.append(caplog.text.count("put a different output"))
+            item.nack(delay=0)
+            warnings.append(caplog.text.count("already put an output"))
     assert warnings == [0, 0, 0, 1, 1]
+
+
+@pytest.mark.parametrize("requeue", [False, True])
+def test_an_identical_output_is_reported_after_a_requeue_but_not_a_redrive(
+    pair: Pair, requeue: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    source, target = pair
+    source.queue.put(b"poll")
+    for _ in range(3):
+        pipeline.put(item := _one(source), target.queue, b"charge", part="tick")
+        if requeue:
+            source.requeue(item)
+        else:
+            item.dead_letter()
+            source.queue.dead.redrive()
+    assert caplog.text.count("inbox will discard") == requeue
