@@ -42,12 +42,14 @@ _PUT_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.05
 _LOCKED_TIMEOUT_S = 300.0
 _WATCH_CHECK_S = 10.0
+_MIGRATION_S = 60.0  # How long a running relay waits for watch() after a table is recreated.
 # Queries for the watched tables that lack a trigger. The parameter is the name of the outbox table.
+# The second column is true if no changes are captured, and false if only TRUNCATE is missed.
 _INCOMPLETE = {
     # Find the watched tables that were dropped and created again. Dropping a table drops its
     # triggers, but leaves the `_conflicts` helper table that watch() created for it. So look for
     # helper tables that no trigger uses.
-    "sqlite": "SELECT watched.name FROM main.sqlite_master AS watched, main.sqlite_master AS "
+    "sqlite": "SELECT watched.name, 1 FROM main.sqlite_master AS watched, main.sqlite_master AS "
     "helper WHERE watched.type = 'table' AND helper.name = ? || '_' || watched.name || "
     "'_conflicts' COLLATE NOCASE AND NOT EXISTS (SELECT 1 FROM main.sqlite_master WHERE tbl_name "
     "= watched.name COLLATE NOCASE AND instr(sql, helper.name))",
@@ -58,7 +60,8 @@ _INCOMPLETE = {
     "names FROM pg_proc JOIN pg_class ON pronamespace = relnamespace AND proname = relname || "
     "'_watch' WHERE pg_class.oid = to_regclass(?)), triggers AS (SELECT tgrelid, "
     "bit_or(tgtype::int) AS bits FROM pg_trigger JOIN watch ON watch.oid = tgfoid GROUP BY tgrelid"
-    ") SELECT c.oid::regclass::text FROM watch, pg_class AS c LEFT JOIN triggers ON tgrelid = "
+    ") SELECT c.oid::regclass::text, bits IS NULL "
+    "FROM watch, pg_class AS c LEFT JOIN triggers ON tgrelid = "
     "c.oid WHERE relkind IN ('r', 'p', 'f') AND relpersistence != 't' AND CASE WHEN bits IS NOT "
     "NULL THEN relkind != 'f' AND bits & 32 = 0 ELSE c.oid IN (SELECT inhrelid FROM pg_inherits "
     "JOIN triggers ON tgrelid = inhparent) OR format('%s.%I', relnamespace::regnamespace, relname) "
@@ -213,8 +216,8 @@ class Outbox:
         too, and their changes name the partition or the child.
 
         Call this method again after changing the schema. In SQLite, writes to the table fail after
-        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay logs a warning if the table was
-        recreated, or if it has a new PostgreSQL partition or inheritance child.
+        ALTER TABLE or CREATE UNIQUE INDEX until you do. The relay fails if the table was recreated
+        or has a new PostgreSQL inheritance child, and logs a warning if it has a new partition.
 
         Args:
             table: The table to watch.
@@ -558,7 +561,7 @@ class Relay:
         self._table = _create(self._database, table)
         self._name = table if self._database.kind == "sqlite" else self._table
         self._put: set[str] = set()
-        self._incomplete: set[str] = set()
+        self._incomplete: dict[str, float] = {}  # When each table was found to lack a trigger.
         self._next_check = 0.0
         self._warned_full = False
         self._blocked: Full | LockTimeout | None = None  # The error that ended the last step.
@@ -587,13 +590,15 @@ class Relay:
         Raises:
             ValueError: `timeout` is negative.
             TransactionError: The connection is in a transaction. Nothing was put.
-            MpqueueError: A put or the flush failed.
+            MpqueueError: A put or the flush failed, or a watched table has had no triggers for 60
+                seconds.
         """
         # Check the timeout here. A ValueError from the put would mark the row as refused.
         _check("timeout", timeout)
         # Inside a transaction, the relay could read and put rows that are later rolled back.
         self._database.require_idle()
-        self._check_triggers()
+        if time.monotonic() >= self._next_check:
+            self._check_triggers(_MIGRATION_S)
         self._blocked = None
         with self._database.relay_step(self._table) as has_lock:
             return self._relay_batch(timeout) if has_lock else 0
@@ -636,21 +641,27 @@ class Relay:
         self._finish(done, refused)
         return len(done) + len(refused)
 
-    def _check_triggers(self) -> None:
-        """Warn once about each table whose changes are no longer all captured."""
-        if time.monotonic() < self._next_check:
-            return
-        self._next_check = time.monotonic() + _WATCH_CHECK_S
+    def _check_triggers(self, grace: float) -> None:
+        """Warn once if a table lacks a trigger, and raise if it has none for `grace` seconds."""
+        now = time.monotonic()
+        self._next_check = now + _WATCH_CHECK_S
         rows = self._database.read(_INCOMPLETE[self._database.kind], [self._name])
-        found = {_database.text(row[0]) for row in rows}
-        for table in sorted(found - self._incomplete):
+        found = {_database.text(name): unwatched for name, unwatched in rows}
+        for table in sorted(found.keys() - self._incomplete):
             log.warn(
                 "outbox %s: some changes to %s are not captured, because the table or partition "
                 "was created after watch() was called; call Outbox.watch() again",
                 self._table,
                 table,
             )
-        self._incomplete = found
+        self._incomplete = {table: self._incomplete.get(table, now) for table in found}
+        for table, since in self._incomplete.items():
+            if found[table] and now - since >= grace:
+                raise MpqueueError(
+                    f"outbox {self._table}: the watched table {table} has no triggers, so its "
+                    "changes are being lost; call Outbox.watch() for it, and check for changes "
+                    "that were made since the table was created"
+                )
 
     def _put_row(self, key: str, body: Any, headers: Any, timeout: float) -> None:
         if key in self._put:
@@ -715,7 +726,8 @@ class Relay:
         Raises:
             Full: The queue stayed full for `stall_timeout`. The remaining rows are in the table.
             ValueError: `interval` or `stall_timeout` is negative.
-            MpqueueError: A put or a flush failed.
+            MpqueueError: `step()` failed, or `until_empty` is true and a watched table has no
+                triggers after the last row has been relayed.
         """
         _check("interval", interval)
         _check("stall_timeout", stall_timeout or 0)
@@ -728,6 +740,8 @@ class Relay:
             try:
                 done = self.step()
                 finished, locked_since = until_empty and not done and not self.pending(), None
+                if finished:
+                    self._check_triggers(0)
             except Exception as failure:
                 waited = time.monotonic() - (locked_since or started)
                 if not _database.is_locked(failure) or waited >= lock_timeout:

@@ -411,27 +411,38 @@ def test_watch_reports_truncate_of_a_partition(postgres: Backend, q: mpqueue.Que
     assert changes == [("insert", "Rest"), ("truncate", "Rest")]
 
 
-def test_the_relay_warns_about_a_table_without_its_triggers(
-    backend: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
+def test_the_relay_only_warns_about_a_new_partition(
+    postgres: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    connection = backend.connect()
-    if isinstance(connection, sqlite3.Connection):
-        create, change = "CREATE TABLE t (a)", ["DROP TABLE t", "CREATE TABLE t (a, b)"]
-    else:
-        create = "CREATE TABLE t (a INTEGER) PARTITION BY LIST (a)"
-        change = ["CREATE TABLE rest PARTITION OF t DEFAULT"]
+    connection = postgres.connect(autocommit=True)
+    connection.execute("CREATE TABLE t (a INTEGER) PARTITION BY LIST (a)")
+    for change in "CREATE TABLE rest PARTITION OF t DEFAULT", "SELECT 1":
+        Outbox(connection).watch("t")
+        connection.execute(change)
+        _relayed(postgres, q)
+        assert caplog.text.count("call Outbox.watch() again") == 1
+
+
+@pytest.mark.parametrize("until_empty", [False, True])
+def test_the_relay_fails_until_a_recreated_table_is_watched_again(
+    backend: Backend, q: mpqueue.Queue, monkeypatch: pytest.MonkeyPatch, until_empty: bool
+) -> None:
+    connection, create = backend.connect(), "CREATE TABLE t (a INTEGER)"
     connection.execute(create)
     connection.commit()
-    outbox = Outbox(connection)
-    outbox.watch("t")
-    for statement in change:
+    Outbox(connection).watch("t")
+    for statement in "INSERT INTO t VALUES (1)", "DROP TABLE t", create:
         connection.execute(statement)
     connection.commit()
-    _relayed(backend, q)
-    assert caplog.text.count("call Outbox.watch() again") == 1
-    outbox.watch("t")
-    _relayed(backend, q)
-    assert caplog.text.count("call Outbox.watch() again") == 1
+    monkeypatch.setattr("mpqueue.outbox._WATCH_CHECK_S", 0)
+    with Relay(backend.connect(), q) as relay:
+        assert relay.step() == 1  # The migration may be about to call watch().
+        if not until_empty:
+            monkeypatch.setattr("mpqueue.outbox._MIGRATION_S", 0)
+        with pytest.raises(mpqueue.MpqueueError, match="table t has no triggers"):
+            relay.run(until_empty=until_empty, stop=lambda: True)
+        Outbox(connection).watch("t")
+        relay.run(until_empty=True)
 
 
 @pytest.mark.parametrize(
@@ -443,7 +454,7 @@ def test_the_relay_warns_about_a_table_without_its_triggers(
     ],
     ids=["recreated", "swapped", "child"],
 )
-def test_the_relay_warns_about_a_new_postgres_table(
+def test_the_relay_fails_for_a_new_postgres_table(
     postgres: Backend, q: mpqueue.Queue, caplog: pytest.LogCaptureFixture, change: str
 ) -> None:
     connection = postgres.connect(autocommit=True)
@@ -452,7 +463,8 @@ def test_the_relay_warns_about_a_new_postgres_table(
     outbox.watch("t")
     outbox.watch("effects")
     connection.execute(change)
-    _relayed(postgres, q)
+    with pytest.raises(mpqueue.MpqueueError, match="has no triggers"):
+        _relayed(postgres, q)
     assert caplog.text.count("call Outbox.watch() again") == 1
     outbox.watch("t")
     connection.execute("INSERT INTO t VALUES (1)")
