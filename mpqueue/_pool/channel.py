@@ -56,6 +56,7 @@ Kind = Literal[
     "retry",
     "rejected",
     "undecodable",
+    "missing_key",
     "blocked",  # The job waits for space in the queue. `position` is progress_of(stats).
     "compressing",  # The worker has a compressed file open. `cause` is its path.
     "truncated",  # The starting worker has opened a file with mode "w". `cause` is its path.

@@ -22,7 +22,8 @@ from mpqueue._pool.channel import Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util import uncommitted
 from mpqueue._util.signals import keep_exit_statuses
-from mpqueue.exceptions import Reject, Retry
+from mpqueue.codecs.registry import require_key
+from mpqueue.exceptions import KeyMismatch, Reject, Retry
 
 if TYPE_CHECKING:
     import asyncio
@@ -112,7 +113,7 @@ def _serve(
             and end.is_deadlocked(progress)
         )
         try:
-            _run_jobs(end, application.queue._bound_codec, handler, loop, files)
+            _run_jobs(end, application.queue, handler, loop, files)
         except BaseException:
             if os.getpid() != pid:
                 raise
@@ -126,12 +127,12 @@ def _serve(
 
 def _run_jobs(
     end: WorkerEnd,
-    codec: Any,
+    queue: Queue[Any],
     handler: Callable[..., Any],
     loop: _Loop,
     files: output.OpenFiles,
 ) -> None:
-    pid, first = os.getpid(), True
+    pid, first, codec = os.getpid(), True, queue._bound_codec
     for position, fields in end.jobs():
         value = fields[0]
         if codec is not None:
@@ -142,7 +143,12 @@ def _run_jobs(
             except Exception as error:
                 cause = f"cannot be decoded as {codec.name!r}: {_summarize(error)}"
                 end.end_output()
-                end.send(Report("undecodable", position, cause, cause))
+                try:
+                    require_key(queue, fields[0])
+                except KeyMismatch as mismatch:
+                    end.send(Report("missing_key", position, str(mismatch)))
+                else:
+                    end.send(Report("undecodable", position, cause, cause))
                 continue
         job.running = fields
         stray_errors.errors.clear()

@@ -162,6 +162,7 @@ class WorkerPool(Generic[T]):
 
         Raises:
             WorkerStartError: The handler cannot be loaded, or the initializer failed.
+            KeyMismatch: An item needs a newer encryption key. The item stays queued.
             ConsumerBusy: Another consumer still held the role after `wait` seconds.
             MpqueueError: The queue failed, for example because the disk is full. Unfinished jobs
                 stay queued.

@@ -30,7 +30,7 @@ from mpqueue._pool.policy import Policy
 from mpqueue._pool.shutdown import Shutdown
 from mpqueue._pool.supervisor import PollTarget, Supervisor
 from mpqueue._pool.worker import Worker
-from mpqueue.exceptions import WorkerStartError
+from mpqueue.exceptions import KeyMismatch, WorkerStartError
 
 BATCH_SECONDS = 0.025
 RECALL_SECONDS = 0.06
@@ -229,6 +229,9 @@ class Scheduler(Supervisor):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
             self.deliveries.postpone([item], report.delay, report.cause or None)
+        elif report.kind == "missing_key":
+            self.deliveries.release([item])
+            self.stop(KeyMismatch(report.cause))
         else:
             self.summary.undecodable += report.kind == "undecodable"
             self.deliveries.reject(item, report.reason, report.cause)

@@ -66,7 +66,7 @@ class Aes(Base, Generic[T]):
         keys: A mapping from key ID (0 to 2^32 - 1) to a key of 32 random bytes.
         current: The ID of the key that encrypts new items. Required if there are several keys.
         key_file: A file with one "ID HEX" line per key, used instead of `keys` and `current`. The
-            last key in the file encrypts new items.
+            last key in the file encrypts new items. Keys that are added later can decrypt items.
 
     Raises:
         ImportError: The ``crypto`` extra is not installed.

@@ -17,6 +17,8 @@ K4  Deduplication must survive key rotation, so each queue has one permanent ded
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import re
 from collections.abc import Mapping
@@ -51,8 +53,14 @@ class _Secret(_Unpicklable, bytes):
 class KeyRing(_Unpicklable):
     """A set of encryption keys by ID. The key with the ID `current` encrypts new items."""
 
-    def __init__(self, keys: Mapping[int, bytes], current: int | None = None) -> None:
-        """Validate the keys. `current` is optional if there is only one key."""
+    def __init__(
+        self, keys: Mapping[int, bytes], current: int | None = None, file: str = ""
+    ) -> None:
+        """Validate the keys. `current` is optional if there is only one key.
+
+        `file` is the key file, which is read again whenever a key is missing.
+        """
+        self._file = file
         self._hashes = library("cryptography.hazmat.primitives.hashes", "crypto")
         self._hkdf = library("cryptography.hazmat.primitives.kdf.hkdf", "crypto").HKDF
         if not keys:
@@ -88,9 +96,25 @@ class KeyRing(_Unpicklable):
             return NotImplemented
         return self.current == other.current and self._keys == other._keys
 
+    def _find(self, id: int) -> _Secret | None:
+        """Return key `id`, which may have been added to the key file since the file was read."""
+        if id not in self._keys and os.path.isfile(self._file):  # Opening a pipe could block.
+            with contextlib.suppress(KeyError, OSError, ValueError):
+                self._keys.setdefault(id, read_keys(self._file)._keys[id])
+        return self._keys.get(id)
+
+    def is_outdated(self, id: int, key_state: KeyState) -> bool:
+        """Return whether the queue has a key `id` that is missing or different in this ring.
+
+        A key that is older than all keys of the ring was retired on purpose and does not count.
+        """
+        uuid, _, recorded, _ = key_state
+        check = dict(itertools.dropwhile(lambda key: key[0] not in self._keys, recorded)).get(id)
+        return check is not None and (id not in self._keys or self.check(id, uuid) != check)
+
     def derive(self, id: int, salt: bytes, purpose: bytes, length: int) -> _Secret:
         """Derive `length` bytes from key `id`. Raise KeyMismatch if that key is missing."""
-        key = self._keys.get(id)
+        key = self._find(id)
         if key is None:
             raise KeyMismatch(
                 f"the item was encrypted with key {id}, but the available keys are "
@@ -194,4 +218,4 @@ def read_keys(path: str | bytes | os.PathLike[str] | os.PathLike[bytes]) -> KeyR
             keys[id] = bytes.fromhex(match[2])
     if not keys:
         raise ValueError(f"{name}: the file contains no keys; add a line of the form 'ID HEX'")
-    return KeyRing(keys, list(keys)[-1])
+    return KeyRing(keys, list(keys)[-1], name)

@@ -17,8 +17,8 @@ from mpqueue._util.extras import load_plugin
 from mpqueue.codecs.arrays import Numpy
 from mpqueue.codecs.base import Codec
 from mpqueue.codecs.compressed import Zstd
+from mpqueue.codecs.encrypted import HEAD, Aes
 from mpqueue.codecs.encrypted import SUFFIX as _AES
-from mpqueue.codecs.encrypted import Aes
 from mpqueue.codecs.fields import FieldCipher
 from mpqueue.codecs.keys import KeyState, register_keys
 from mpqueue.codecs.packed import Msgpack
@@ -169,6 +169,20 @@ def bind(codec: Codec[Any], queue: Queue[Any]) -> Codec[Any]:
         return codec
     queue._cipher = FieldCipher(codec.ring, register_keys(queue, codec.ring))
     return codec.bind(queue._files_uuid)
+
+
+def require_key(queue: Any, body: bytes) -> None:
+    """Raise KeyMismatch if `body` could not be decoded because this process missed a key rotation.
+
+    Call this before giving up on an undecodable item, because such an item is not at fault.
+    """
+    if isinstance(codec := queue._codec, Aes) and len(body) >= HEAD.size:
+        id = HEAD.unpack_from(body)[1]
+        if codec.ring.is_outdated(id, queue._keys()):
+            raise KeyMismatch(
+                f"{queue.path}: an item needs the queue's key {id}, which this process does not "
+                "have; the item stays queued. Add that key and restart the consumer"
+            )
 
 
 class Decoder(NamedTuple):

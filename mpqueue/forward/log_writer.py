@@ -43,6 +43,7 @@ from mpqueue._sinks.line_files import CHUNK, endings
 from mpqueue._sinks.offsets import Offsets
 from mpqueue._sinks.rotating_file import Rewind, RotatingFile
 from mpqueue._util.plural import count
+from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError
 from mpqueue.forward import history
 from mpqueue.forward.feed import Feed
@@ -135,8 +136,9 @@ class LogFile:
 class _Lines(Records):
     """Convert items to records whose bodies are lines, or are empty if decoding fails."""
 
-    def __init__(self, offsets: Offsets, line: Callable[[Any], bytes]) -> None:
+    def __init__(self, queue: Queue[Any], offsets: Offsets, line: Callable[[Any], bytes]) -> None:
         super().__init__(offsets)
+        self.queue = queue
         self.line = line
 
     def of(self, items: Sequence[Item[Any]]) -> list[Record]:
@@ -146,6 +148,7 @@ class _Lines(Records):
             try:
                 body = self.line(item)
             except CodecError:
+                require_key(self.queue, item.body)
                 body = b""
             offset = (first, item.seq) if first == last else self._offsets.of(item)
             records.append(tuple.__new__(Record, (offset, body, {}, item.enqueued_at)))
@@ -167,7 +170,7 @@ class LogWriter(Forwarder):
         super().__init__(queue, file, linger=0, **options)
         self._file = file
         self._line = line
-        self._records = _Lines(self._offsets, line)
+        self._records = _Lines(queue, self._offsets, line)
         self._start_over = False
         self._reached = True  # Also retry if the file changes during the first connection.
 

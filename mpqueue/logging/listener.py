@@ -29,6 +29,7 @@ from typing import Any, Self
 import mpqueue
 from mpqueue._core.queue import Path
 from mpqueue._util.backoff import Backoff
+from mpqueue.codecs.registry import require_key
 from mpqueue.logging import record as records
 from mpqueue.logging import watch
 
@@ -325,6 +326,7 @@ class QueueListener(logging.handlers.QueueListener):
         try:
             record = records.from_item(item)
         except mpqueue.CodecError as error:
+            require_key(self._consumer.queue, item.body)
             attempt.errors.append(error)
         else:
             self._watch.run(self, record, attempt)

@@ -29,6 +29,7 @@ from mpqueue.cli.support import (
     queues,
     stdout_pipe,
 )
+from mpqueue.codecs.registry import require_key
 from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
@@ -265,6 +266,8 @@ class _ItemWriter:
 
     def _pass_over(self, item: mpqueue.Item) -> None:
         """Dead-letter, delete or keep an undecodable item, as --undecodable specifies."""
+        if self._policy != "keep":
+            require_key(self._consumer.queue, item.body)
         if self._policy == "dead":
             try:
                 item.dead_letter("cannot be decoded")

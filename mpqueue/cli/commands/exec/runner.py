@@ -34,7 +34,8 @@ from mpqueue.cli.formats import framing
 from mpqueue.cli.support import exit_codes, key_file, output, pipe_format, queues
 from mpqueue.cli.support.stdout_relay import StdoutRelay
 from mpqueue.cli.support.supervision import ServiceMonitor
-from mpqueue.exceptions import CodecError
+from mpqueue.codecs.registry import require_key
+from mpqueue.exceptions import CodecError, KeyMismatch
 
 BATCH_MAX = 1000
 BATCH_BYTES = 64 << 20
@@ -184,7 +185,12 @@ class Runner(Supervisor):
             self._batches.append(batch)
 
     def _start(self, items: Items) -> None:
-        bodies = {item: body for item in items if (body := self._body(item)) is not None}
+        try:
+            bodies = {item: body for item in items if (body := self._body(item)) is not None}
+        except KeyMismatch as error:
+            self.deliveries.release([item for item in items if not item.settled])
+            self.stop(error)
+            return
         if not bodies:
             return
         items = list(bodies)
@@ -223,6 +229,7 @@ class Runner(Supervisor):
         try:
             body = item.value
         except CodecError as error:
+            require_key(self.queue, item.body)
             self.summary.undecodable += 1
             self._relay.report(str(error))
             self.deliveries.reject(item, "cannot be decoded", None)

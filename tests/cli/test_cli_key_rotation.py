@@ -1,0 +1,79 @@
+"""A running consumer never dead-letters an item because a producer has rotated the key."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import forked
+import mpqueue
+from mpqueue.codecs import Aes
+from mpqueue.logging import QueueListener
+
+pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
+
+OLD, NEW = b"a" * 32, b"b" * 32
+ADDED = {"correct": f"2 {NEW.hex()}", "missing": "", "wrong": f"2 {OLD.hex()}", "partial": "2 62"}
+
+
+def _put_with_new_key(path: Path) -> None:
+    with mpqueue.Queue(path, codec=Aes(keys={1: OLD, 2: NEW}, current=2)) as q:
+        q.put_many([b"new"] * 3)
+        q.seal()
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("added", ADDED)
+@pytest.mark.parametrize(
+    "command",
+    ["work -j1 builtins:len", "exec -- cat", "logd --file log", "get --follow --undecodable skip"],
+)
+def test_a_command_uses_the_new_key_or_stops(
+    spool: Path, tmp_path: Path, command: str, added: str
+) -> None:
+    keys = tmp_path / "keys"
+    keys.write_text(f"1 {OLD.hex()}\n")
+    name, *rest = command.split()
+    arguments = [sys.executable, "-m", "mpqueue", name, "--key-file", "keys", str(spool), *rest]
+    with (
+        mpqueue.Queue(spool, codec=Aes(key_file=keys)) as q,
+        forked.Popen(
+            arguments, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+        ) as process,
+    ):
+        try:
+            q.put(b"old")
+            while not q.join(0.1):
+                assert process.poll() is None
+            keys.write_text(keys.read_text() + ADDED[added])
+            _put_with_new_key(spool)
+            errors = process.communicate()[1]
+        finally:
+            process.kill()
+        stopped = added != "correct"
+        assert (len(q), len(q.dead), bool(process.returncode)) == (3 * stopped, 0, stopped), errors
+        assert (b"needs the queue's key 2" in errors) == stopped
+
+
+def test_a_listener_stops_without_the_new_key(spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[type] = []
+    monkeypatch.setattr("threading.excepthook", lambda args: errors.append(args.exc_type))
+    with mpqueue.Queue(spool, codec=Aes(keys={1: OLD})) as q:
+        _put_with_new_key(spool)
+        with QueueListener(q, logging.StreamHandler()):
+            pass
+        assert (len(q), len(q.dead), errors) == (3, 0, [mpqueue.KeyMismatch])
+
+
+def test_an_item_with_a_retired_key_does_not_block_the_others(spool: Path) -> None:
+    with mpqueue.Queue(spool, codec=Aes(keys={1: OLD})) as q:
+        q.put(b"old")
+    _put_with_new_key(spool)
+    with mpqueue.Queue(spool, codec=Aes(keys={2: NEW})) as q:
+        with QueueListener(q, logging.StreamHandler()):
+            pass
+        assert (len(q), len(q.dead)) == (0, 1)
