@@ -53,6 +53,7 @@ Kind = Literal[
     "start_failed",
     "finished",
     "failed",
+    "still_running",  # The job failed only because it left an asyncio task running.
     "retry",
     "rejected",
     "undecodable",

@@ -38,6 +38,10 @@ _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
 _job_tasks: ContextVar[set[asyncio.Future[Any]] | None] = ContextVar("job_tasks", default=None)
 
 
+class StillRunning(RuntimeError):
+    """A job left an asyncio task or an executor call running."""
+
+
 def finish(
     result: object, run: Callable[[Coroutine[Any, Any, Any]], object], *, tasks: bool = True
 ) -> object:
@@ -202,9 +206,10 @@ async def _wait_with_tasks(result: object) -> object:
         name = "a run_in_executor() call"
         if isinstance(task := pending[0], asyncio.Task):
             name = f"the asyncio task {getattr(task.get_coro(), '__qualname__', task.get_name())}"
-        raise RuntimeError(
+        raise StillRunning(
             f"{name} was still running {TASK_WAIT_SECONDS:g} seconds after the job's function "
-            "returned; await or cancel it, or close the client that owns it"
+            "returned; await or cancel it. If a client owns it, close the client or create it in "
+            "an async initializer"
         )
     uncommitted.refuse_uncommitted(before)
     return result

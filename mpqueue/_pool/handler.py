@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpqueue._core import retries, stdlib_compat
 from mpqueue._pool import completion, job, output, stray_errors
-from mpqueue._pool.channel import Report, WorkerEnd
+from mpqueue._pool.channel import Kind, Report, WorkerEnd
 from mpqueue._pool.shutdown import TERMINATING
 from mpqueue._util import uncommitted
 from mpqueue._util.signals import keep_exit_statuses
@@ -203,7 +203,8 @@ def _report(position: int, error: BaseException) -> Report:
     # List the innermost stack frame first, because a long reason is truncated at its end.
     frames = traceback.extract_tb(error.__traceback__)[:0:-1][:20]
     lines = [f"  in {frame.name} at {frame.filename}:{frame.lineno}" for frame in frames]
-    return Report("failed", position, cause, "\n".join([cause, *lines]), _traceback(error))
+    kind: Kind = "still_running" if isinstance(error, completion.StillRunning) else "failed"
+    return Report(kind, position, cause, "\n".join([cause, *lines]), _traceback(error))
 
 
 def _summarize(error: BaseException) -> str:

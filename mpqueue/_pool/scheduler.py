@@ -214,7 +214,7 @@ class Scheduler(Supervisor):
                 self._ack(worker, report.position)
                 (item,) = worker.take(report.position + 1)
                 self.monitor.show_failed(worker.outputs(1))
-                self._settle(item, report)
+                self._settle(worker, item, report)
 
     def _ack(self, worker: Worker, end: int) -> None:
         if items := worker.take(end):
@@ -224,8 +224,11 @@ class Scheduler(Supervisor):
             for part in [[item] for item in items] if retried else [items]:
                 self.deliveries.ack(part, worker.outputs(len(part)))
 
-    def _settle(self, item: Any, report: Report) -> None:
-        if report.kind == "failed":
+    def _settle(self, worker: Worker, item: Any, report: Report) -> None:
+        if report.kind == "still_running" and worker.free_retry:
+            worker.free_retry = False
+            self.deliveries.postpone([item], 0, report.cause)
+        elif report.kind in ("failed", "still_running"):
             self.deliveries.fail(item, report.cause, report.reason, report.details)
         elif report.kind == "retry":
             self.deliveries.postpone([item], report.delay, report.cause or None)

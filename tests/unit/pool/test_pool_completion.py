@@ -69,7 +69,7 @@ def test_the_tasks_of_a_job_decide_its_outcome(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("first_use", [False, True])
-def test_a_long_lived_task_fails_at_most_the_attempt_that_started_it(
+def test_a_long_lived_task_uses_up_no_attempt(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, first_use: bool
 ) -> None:
     monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0.01)
@@ -85,8 +85,22 @@ def test_a_long_lived_task_fails_at_most_the_attempt_that_started_it(
         assert not started[0].done()
 
     rig.put("ok", "ok")
-    summary = run(rig, connect, initializer=None if first_use else connect, max_attempts=2)
-    assert summary == mpqueue.Summary(done=2, failed=int(first_use))
+    summary = run(rig, connect, initializer=None if first_use else connect)
+    assert summary == mpqueue.Summary(done=2)
+
+
+@pytest.mark.parametrize("limit", [None, 1, 2])
+def test_a_job_that_always_leaves_a_task_running_is_dead_lettered(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, limit: int | None
+) -> None:
+    monkeypatch.setattr("mpqueue._pool.completion.TASK_WAIT_SECONDS", 0)
+
+    async def handle(value: object) -> None:
+        started.append(asyncio.create_task(asyncio.Event().wait()))
+
+    rig.put("ok")
+    assert run(rig, handle, max_tasks_per_worker=limit).done == 0
+    assert "still running" in rig.dead()[0].reason
 
 
 def test_errors_that_python_only_prints_fail_the_job(rig: Rig) -> None:
