@@ -6,22 +6,17 @@ are stored as JSON values if possible, and as strings otherwise.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import json
 import logging
-import math
-import numbers
 import time
-from collections.abc import Callable
-from decimal import Decimal
-from fractions import Fraction
 from typing import Annotated, Any
 
 import msgspec
 
 from mpqueue import Item
 from mpqueue.codecs.plain import check_json_keys
+from mpqueue.logging import extra_types
 
 _OWN_NAME = "mpqueue.logging"
 
@@ -53,21 +48,14 @@ class _Fields(msgspec.Struct, kw_only=True, omit_defaults=True):
     stack_info: str | None = None
     extra: Any = None
     """The record's nonstandard attributes."""
-    extra_types: dict[str, str] | None = None
-    """The type of each number in `extra` that is stored as a string."""
+    extra_types: dict[str, Any] | None = None
+    """The types of the values in `extra` that JSON does not preserve."""
 
 
 _STANDARD = tuple(name for name in _Fields.__struct_fields__ if not name.startswith("extra"))
 _NUMBERS = ("levelno", "created", "msecs", "relativeCreated")
 _IDS = ("lineno", "process", "thread")
 _KNOWN = frozenset(vars(logging.makeLogRecord({}))) | {*_STANDARD, "asctime", "msg"}
-# The name, base class and parser of the numeric types that decode() restores, most specific first.
-_NUMBER_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
-    "decimal": (Decimal, Decimal),
-    "int": (numbers.Integral, int),
-    "fraction": (Fraction, Fraction),
-    "float": (numbers.Real, float),
-}
 
 _plain = logging.Formatter()
 
@@ -80,7 +68,11 @@ def _text(value: object) -> str:
         return f"<unprintable {type(value).__name__}: {type(error).__name__}>"
 
 
-_encoder = json.JSONEncoder(separators=(",", ":"), default=_text, allow_nan=False)
+def _substitute(value: Any) -> object:
+    return list(value) if type(value) in (set, frozenset) else _text(value)
+
+
+_encoder = json.JSONEncoder(separators=(",", ":"), default=_substitute, allow_nan=False)
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(_Fields).decode
 
@@ -91,7 +83,7 @@ def _as_json(values: dict[str, Any]) -> bytes:
         if "extra" in values:
             check_json_keys(body)
     except Exception:  # For example, invalid or colliding keys, a cycle, NaN or excessive nesting.
-        safe = {key: _safe(value, key == "extra") for key, value in values.items()}
+        safe = {key: _safe(value, key.startswith("extra")) for key, value in values.items()}
         return _encoder.encode(safe).encode("ascii")
     return body
 
@@ -164,18 +156,12 @@ def encode(record: logging.LogRecord, formatter: logging.Formatter | None = None
     extra = {name: known[name] for name in known if name not in _KNOWN}
     rest = {"extra": extra}
     if types := {
-        name: kind for name in extra if (kind := _number_type(extra[name])) and type(name) is str
+        name: kind
+        for name in extra
+        if (kind := extra_types.describe(extra[name])) and type(name) is str
     }:
         rest["extra_types"] = types
     return b"%b,%b" % (body[:-1], _as_json(rest)[1:])
-
-
-def _number_type(value: Any) -> str | None:
-    """Return the type name of a number that JSON cannot represent, or None for any other value."""
-    kind = type(value)
-    if issubclass(kind, (str, int, dict, list)) or (kind is float and math.isfinite(value)):
-        return None
-    return next((name for name, (base, _) in _NUMBER_TYPES.items() if issubclass(kind, base)), None)
 
 
 def _parse(body: bytes) -> _Fields:
@@ -218,8 +204,8 @@ def decode(body: bytes) -> logging.LogRecord:
         fields["msecs"] = float(int((created - int(created)) * 1000))
     if isinstance(extra, dict):
         for name in types or ():
-            with contextlib.suppress(ArithmeticError, KeyError, TypeError, ValueError):
-                extra[name] = _NUMBER_TYPES[types[name]][1](extra[name])
+            if name in extra:
+                extra[name] = extra_types.restore(extra[name], types[name])
         fields.update((name, extra[name]) for name in extra if name not in _KNOWN)
     fields["msg"] = fields["message"]
     fields["args"] = fields["exc_info"] = None

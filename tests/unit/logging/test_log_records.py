@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import datetime
 import io
 import json
 import logging
 import sys
+import uuid
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -94,7 +96,7 @@ def test_non_json_values_become_strings() -> None:
         "plain": {"a": [1, None, True, "x"]},
     }
     got = vars(decode(encode(_record("m", extra=values))))
-    assert got["path"] == "a/b" and got["money"] == Decimal("1.10") and got["pair"] == [1, 2]
+    assert got["path"] == Path("a/b") and got["money"] == Decimal("1.10") and got["pair"] == (1, 2)
     assert got["mute"] == "<unprintable _Unprintable: RuntimeError>"
     assert repr(got["nan"]) == "nan" and got["plain"] == values["plain"]
     assert got["surrogate"] == "\ud800"
@@ -219,3 +221,31 @@ def test_numbers_keep_their_formatting(amount: object) -> None:
     record = _record("m", extra={"amount": amount, "extra_types": 1})
     formatter = logging.Formatter("%(amount).2f %(amount)r %(extra_types)d")
     assert formatter.format(decode(encode(record))) == formatter.format(record)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime.datetime(2026, 1, 2, 3, 4, 5, 6, datetime.UTC),
+        datetime.date(2026, 1, 2),
+        datetime.time(3, 4),
+        datetime.timedelta(-2, 3, 4),
+        datetime.timedelta(seconds=1.5),
+        uuid.UUID(int=1),
+        bytes(range(256)),
+        {200: (), 0.5: {(1, Decimal("1.50"))}, "3": frozenset("a")},
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_standard_types_are_restored_at_any_depth(value: object) -> None:
+    record = _record("m", extra={"top": value, "nested": [1, {"a": value}]})
+    formatter = logging.Formatter("{top!r} {nested!r}", style="{")
+    assert formatter.format(decode(encode(record))) == formatter.format(record)
+
+
+@pytest.mark.parametrize("description", ["uuid", "other", 1, [], ["set", None], [[], 1], ["dict"]])
+def test_a_value_that_does_not_fit_its_type_is_kept(description: object) -> None:
+    extra = {"a": "text", "b": [[1]], "c": {"d": 1}}
+    fields = {"extra": extra, "extra_types": dict.fromkeys("abcz", description)}
+    record = decode(json.dumps(json.loads(encode(_record("m"))) | fields).encode())
+    assert {name: vars(record)[name] for name in extra} == extra

@@ -1,0 +1,81 @@
+"""Describe the types that a value loses in JSON, and restore them.
+
+A description is None if there is nothing to restore, and a type name for a scalar. For a container,
+it is a list of the type name and the description of each element. The elements of a dict are its
+keys followed by its values.
+"""
+
+from __future__ import annotations
+
+import datetime
+import math
+import numbers
+from collections.abc import Callable
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+
+def _parse_timedelta(text: str) -> datetime.timedelta:
+    *days, clock = text.split()  # For example, "-2 days, 3:04:05.6".
+    hours, minutes, seconds = map(float, clock.split(":"))
+    return datetime.timedelta(int(days[0]) if days else 0, seconds, hours=hours, minutes=minutes)
+
+
+# The name, base class and parser of the types that are stored with str(), most specific first.
+_SCALARS: dict[str, tuple[type, Callable[[str], object]]] = {
+    "decimal": (Decimal, Decimal),
+    "int": (numbers.Integral, int),
+    "fraction": (Fraction, Fraction),
+    "float": (numbers.Real, float),
+    "datetime": (datetime.datetime, datetime.datetime.fromisoformat),
+    "date": (datetime.date, datetime.date.fromisoformat),
+    "time": (datetime.time, datetime.time.fromisoformat),
+    "timedelta": (datetime.timedelta, _parse_timedelta),
+    "uuid": (UUID, UUID),
+    "path": (Path, Path),
+    "bytes": (bytes, lambda text: text[2:-1].encode().decode("unicode_escape").encode("latin-1")),
+}
+_COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+
+
+def describe(value: Any) -> Any:
+    """Return the description of `value`, or None if it has none, as with a cycle."""
+    try:
+        return _describe(value)
+    except Exception:
+        return None
+
+
+def _describe(value: Any) -> Any:
+    kind = type(value)
+    if value is None or issubclass(kind, (str, int)) or (kind is float and math.isfinite(value)):
+        return None
+    if issubclass(kind, dict):
+        keys = [type(key).__name__ if type(key) in (int, float) else None for key in value]
+        parts = [*keys, *map(_describe, value.values())]
+        return ["dict", *parts] if any(parts) else None
+    if kind in _COLLECTIONS.values():
+        parts = list(map(_describe, value))
+        return [kind.__name__, *parts] if any(parts) or kind is not list else None
+    return next((name for name, (base, _) in _SCALARS.items() if issubclass(kind, base)), None)
+
+
+def restore(value: Any, description: Any) -> Any:
+    """Convert a JSON value to the described type. A value that does not fit is left unchanged."""
+    try:
+        match value, description:
+            case str(), str():
+                parsed = _SCALARS[description][1](value)
+                # A subclass may have more detail than the parser keeps, such as nanoseconds.
+                return parsed if description == "float" or str(parsed) == value else value
+            case list(), [name, *parts] if len(parts) == len(value):
+                return _COLLECTIONS[name](map(restore, value, parts))
+            case dict(), ["dict", *parts] if len(parts) == 2 * len(value):
+                flat = list(map(restore, [*value, *value.values()], parts))
+                return dict(zip(flat[: len(value)], flat[len(value) :], strict=True))
+    except (ArithmeticError, KeyError, RecursionError, TypeError, ValueError):
+        pass
+    return value
