@@ -76,7 +76,7 @@ class LoopState(Generic[T]):
                 item._on_drop = _DropRecorder(self)
             # Another thread may have settled the item since the check above.
             elif not item.settled:
-                item.release()
+                item._unreserve()
                 self._dropped.append(item.seq)
         # Drop this reference, or the traceback of the error below would keep the item alive.
         del item

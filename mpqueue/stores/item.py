@@ -29,6 +29,7 @@ class Delivery:
     """The state of one delivery of an item."""
 
     size: int = 0
+    number: int = 0  # The position among all deliveries of the queue.
     attempts: int = 0  # The number of deliveries, including this one.
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
@@ -248,7 +249,8 @@ class StoreItem(Generic[T]):
     def _unreserve(self) -> None:
         """Undo the delivery. Do nothing if the item is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):
-            self.release()
+            self._rejected = True
+            self._consumer._nack(self, 0, None, counted=False, keep_order=True)
         self._settled = True
 
     def __enter__(self) -> Self:

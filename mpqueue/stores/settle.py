@@ -141,7 +141,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._failures.pop(seq, None)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
-                self._returned.clear_rank(seq)
+                self._returned.forget(seq)
             queue._wants_space = False
             queue._space.notify_all()
             if queue._sealed or queue._is_shutdown or self._isolation.until:
@@ -170,7 +170,12 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def _nack(
-        self, item: StoreItem[T], delay: float | None, reason: str | None, counted: bool
+        self,
+        item: StoreItem[T],
+        delay: float | None,
+        reason: str | None,
+        counted: bool,
+        keep_order: bool = False,
     ) -> None:
         queue = self.queue
         explicit = delay is not None
@@ -205,6 +210,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             if delay:
                 self._unstored_due.pop(item.seq, None)
+            if not (
+                keep_order or (counted and (delay or attempts.exhausted(queue, item.attempts)))
+            ):
+                delay = self._note_return(item.seq, delay)
             self._postpone(item.seq, delay)
         item._settled = True
         if counted:

@@ -55,10 +55,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
                 : mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
         if (status != MPQ_OK)
             return status;
-        const uint64_t rank =
-            entry->state == MPQ_ENTRY_READY ? mpq_fairness_retry(consumer, entry) : 0;
-        if (rank != 0)
-            mpq_heap_set(&consumer->ready, entry, rank);
+        mpq_fairness_move_back(consumer, entry);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
     }
     return mpq_heap_reserve(consumer->queue->io, &consumer->leases)

@@ -199,7 +199,7 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct 
         return status;
     struct mpq_consumer *consumer = self->role->consumer;
     if (delay_ns == 0)
-        return mpq_unreserve(consumer, self->seq, self->token, error);
+        return mpq_nack_delayed(consumer, self->seq, self->token, false, 0, error);
     PyThreadState *thread = PyEval_SaveThread();
     status = mpq_nack_delayed(consumer, self->seq, self->token, false, delay_ns, error);
     PyEval_RestoreThread(thread);
@@ -226,7 +226,8 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Unlike release(), it ignores errors from the core and does not mark the item as rejected. */
+ * Unlike release(), it ignores errors from the core and does not mark the item as rejected.
+ * Without an argument, it always preserves the order of delivery. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -234,7 +235,9 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
     uint64_t delay_ns;
     if (!PyArg_ParseTuple(args, "|O:_unreserve", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
-    if (!self->settled)
+    if (!delay)
+        item_unreserve(self);
+    else if (!self->settled)
         (void)!unreserve(self, delay_ns, NULL);
     self->settled = 1;
     Py_RETURN_NONE;
@@ -257,8 +260,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
-        (void)!unreserve(self, 0, NULL);
-        self->settled = 1;
+        item_unreserve(self);
         return NULL;
     }
     struct mpq_error error = {.pid = -1};
@@ -625,7 +627,8 @@ static PyMethodDef item_methods[] = {
      "release($self, delay=0, /)\n"
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
-     "Use this for an item that you reserved but did not start to process.\n\n"
+     "Use this for an item that you reserved but did not start to process. It keeps its\n"
+     "position, unless it is released repeatedly while no item is acked.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
