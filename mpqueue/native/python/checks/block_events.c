@@ -41,14 +41,12 @@ static int task_cancellations(struct state *state)
 {
     if (!may_run_loop(state))
         return 0;
-    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
-    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
-    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
+    PyObject *function = function_import(&state->task_cancellations, "mpqueue._util.cancellations",
+                                         "of_current_task");
+    PyObject *count = function ? PyObject_CallNoArgs(function) : NULL;
     const long result = count ? PyLong_AsLong(count) : 0;
-    error_ignore(); /* An error occurs if the caller is not in an asyncio task. */
+    error_ignore();
     Py_XDECREF(count);
-    Py_XDECREF(task);
-    Py_XDECREF(asyncio);
     return (int)result;
 }
 
@@ -66,14 +64,12 @@ struct block_events block_events(struct state *state)
     return (struct block_events){cancellations, interrupts_count(), puts_started};
 }
 
-int block_is_unfinished(struct state *state, struct block_events before, bool first_attempt)
+int block_is_unfinished(struct state *state, struct block_events before)
 {
     const bool canceled = task_cancellations(state) > before.cancellations;
     if (interrupts_count() > before.interrupts || (canceled && cancellation_is_shutdown()))
         return BLOCK_INTERRUPTED;
-    /* Before Python 3.13, a TaskGroup whose child fails can leave its parent marked as canceled. A
-     * job that tolerates such a failure must not be retried forever. */
-    if (canceled && (first_attempt || Py_Version >= 0x030D0000))
+    if (canceled)
         return BLOCK_CANCELED;
     return LIKELY(puts_started == before.puts) ? 0 : refuse_uncommitted(before.puts);
 }

@@ -310,8 +310,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     }
     if (UNLIKELY(self->blocks != 0))
         Py_RETURN_FALSE;
-    const int unfinished =
-        block_is_unfinished(self->role->state, self->entered, self->attempts <= 1);
+    const int unfinished = block_is_unfinished(self->role->state, self->entered);
     if (UNLIKELY(unfinished)) {
         (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
         self->settled = 1;

@@ -486,7 +486,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         Py_RETURN_FALSE;
     }
     const int unfinished =
-        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered, false);
+        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered);
     if (unfinished) {
         nack_remaining(self, unfinished == BLOCK_CANCELED ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         return unfinished < 0 ? NULL : Py_NewRef(Py_False);
