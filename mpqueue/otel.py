@@ -274,9 +274,15 @@ class Traced:
 
     def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
         """Settle the item at the end of a `process` block, unless it is already settled."""
-        if not item.settled:
-            raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
+        # Reading `item.settled` would rule out an ack after the lease has expired.
+        if item._acked or item._rejected:
+            return
+        raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
+        try:
             self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
+        except mpqueue.StaleItem as stale:
+            if isinstance(stale, mpqueue.Closed):
+                raise
 
     def _settle(self, name: str, item: mpqueue.Item, operation: Callable[[], object]) -> None:
         with self._call(name, "settle", trace.SpanKind.CLIENT) as (span, _):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 from typing_extensions import TypeVar
 
 from mpqueue._native import Item
+from mpqueue._util import log
 from mpqueue._util.loop_variable import is_loop_variable
 from mpqueue.exceptions import Sealed, UnsettledItem
 
@@ -29,7 +30,7 @@ __all__ = ["IterationMixin", "LoopState", "ack_on_read"]
 _CHECK_INTERVAL_S = 0.1
 _DRAIN_TIMEOUT_S = 1.0  # How long drain() waits for an unfinished put.
 _DRAIN_POLL_S = 0.002
-# A livelock is reported only if this many items keep expiring. A few may just be jobs that hang.
+# A livelock is an error only if this many items keep expiring. A few may just be jobs that hang.
 _LIVELOCK_ITEMS = 32
 
 
@@ -47,7 +48,7 @@ class LoopState(Generic[T]):
         self._acked = self._expired = -1
         self._previous: Item[T] | None = None
         self._dropped: list[int] = []
-        self._finished = False
+        self._finished = self._warned = False
         # The timeout of each reserve. It is None until the caller asks for the next item while the
         # previous one is still unsettled. From then on, the loop wakes up periodically to check two
         # things: whether the caller has dropped an unsettled item, and whether the queue is sealed
@@ -114,6 +115,13 @@ class LoopState(Generic[T]):
                 "while its item waits for a task or thread. Take the next item only when a worker "
                 "is free, for example by acquiring a semaphore in the loop, or increase "
                 "lease_timeout. The items are still queued"
+            )
+        if item.seq in self._retried and expired and not self._warned:
+            self._warned = True
+            log.warn(
+                "%s: leases keep expiring and no item is being acked. If the jobs are slow, "
+                "increase lease_timeout or call item.extend_lease()",
+                self._path,
             )
         self._retried.add(item.seq)
 

@@ -329,6 +329,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             self._check()
             queue._counts[item.seq] = delivery.attempts = item.attempts
             self._returned.clear_rank(item.seq)
+            self._expired.pop(item.seq, None)
             if item.attempts > 1:
                 self._unstored_due[item.seq] = 0
             queue._counters["delivered_items"] += 1

@@ -49,6 +49,8 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
+        # The expired deliveries that accept a late ack. native/retry/lease.c states the rule.
+        self._expired: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
         # attributed to that item.
@@ -128,6 +130,24 @@ class InFlight(Generic[T]):
             self._rank_retry(seq)
             self._return(seq)
         self.queue._counters["expired_leases"] += 1
+        self._expired[seq] = delivery
+
+    def _prepare_late_ack(self, item: StoreItem[T]) -> None:
+        """Put an expired delivery back in flight, or else lengthen the lease of its successor."""
+        seq, lease = item.seq, self.queue.lease_timeout
+        if (current := self._in_flight.get(seq)) is not None:
+            if lease and 0 < current.due < time.monotonic() + lease * current.attempts:
+                self._lease(seq, current, lease * current.attempts)
+        elif (late := self._expired.get(seq)) and late is item._delivery and not late.given_up:
+            self._returned.remove([seq])
+            self.queue._delays.discard(seq)
+            self._in_flight[seq] = self._expired.pop(seq)
+
+    def _confirm(self, item: StoreItem[T]) -> bool:
+        """Return whether an item is in flight. If it is not, rule out a late ack."""
+        if not (held := self._has(item)) and item._delivery is not None:
+            item._delivery.given_up = True
+        return held
 
     def _has(self, item: StoreItem[T]) -> bool:
         return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
@@ -141,7 +161,7 @@ class InFlight(Generic[T]):
             if self.closed or self.queue._closed:
                 return False
             self._check()
-            return self._has(item)
+            return self._confirm(item)
 
     def _return(self, seq: int) -> None:
         """End an item's delivery, and make it ready unless it is delayed. The lock must be held."""
@@ -242,7 +262,7 @@ class InFlight(Generic[T]):
     def _require(self, item: StoreItem[T]) -> None:
         """Raise StaleItem unless the item is in flight. The caller holds the lock."""
         self._check()
-        if not self._has(item):
+        if not self._confirm(item):
             self._raise_stale(item)
 
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
@@ -265,6 +285,7 @@ class InFlight(Generic[T]):
             self._require(item)
             if self.queue.lease_timeout is not None:
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
+                self._in_flight[item.seq].given_up = seconds == 0
 
     def _record_failure(self, seq: int, text: str | None) -> None:
         """Record a failure reason in memory, if there is one and `max_attempts` is set.

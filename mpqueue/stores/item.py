@@ -33,6 +33,7 @@ class Delivery:
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
     acked: bool = False
+    given_up: bool = False  # An ack after the lease has expired must fail.
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
@@ -173,7 +174,7 @@ class StoreItem(Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """

@@ -39,7 +39,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
         """
@@ -61,6 +61,9 @@ class SettleMixin(InFlight[T], Generic[T]):
     def _ack_list(self, items: list[StoreItem[T]], durable: bool) -> None:
         with self._lock:
             self._check()
+            for item in items:
+                if not self._has(item) and self._owns(item):
+                    self._prepare_late_ack(item)
             current = [item.seq for item in items if self._has(item)]
             self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
@@ -138,6 +141,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 queue._counts.pop(seq, None)
                 queue._unconfirmed.discard(seq)
                 queue._delays.discard(seq)
+                self._expired.pop(seq, None)
                 self._failures.pop(seq, None)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
@@ -187,7 +191,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             ops.append((key_of(queue._prefix, item.seq), entries.pack(delayed)))
         with self._lock:
             self._check()
-            if not self._has(item):
+            if not self._confirm(item):
                 item._settled = True
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)
@@ -279,6 +283,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self._check()
             seqs = [seq for seq, delivery in self._in_flight.items() if not delivery.committing]
+            self._expired.clear()
             size = sum(self._in_flight[seq].size for seq in seqs)
             for seq in seqs:
                 self._fail(seq, cause_known=False)

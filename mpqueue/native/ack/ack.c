@@ -145,6 +145,8 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
         break;
     }
     if (found) {
+        if (kind != MPQ_RESOLVE_ACK)
+            entry->token = 0;
         if (MPQ_LIKELY(entry->state == MPQ_ENTRY_IN_FLIGHT))
             mpq_count_in_flight(consumer, -1, -(int64_t)entry->extent);
         if (MPQ_UNLIKELY(entry->marked || entry->heap_index != 0 ||
@@ -174,6 +176,20 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
         consumer->queue->path, (unsigned long long)seq);
 }
 
+/* Called when the ack of an earlier delivery is refused. The job is slow but does finish, so give
+ * the current delivery as much time as all attempts together. It would otherwise expire too. */
+static MPQ_NOINLINE void lengthen_lease(struct mpq_consumer *consumer, struct mpq_entry *entry)
+{
+    if (entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index == 0 ||
+        mpq_lease_is_expired(consumer, entry))
+        return;
+    const uint64_t lease = mpq_load(consumer->queue->control->lease_timeout_ns);
+    const uint64_t deadline =
+        mpq_deadline_after(consumer, mpq_min64(lease, UINT64_MAX / UINT16_MAX) * entry->attempts);
+    if (deadline > mpq_heap_rank(&consumer->leases, entry))
+        mpq_heap_set(&consumer->leases, entry, deadline);
+}
+
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
  * a repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has
  * been reused or freed, the token cannot be checked. The result is then MPQ_OK if an earlier call
@@ -183,12 +199,16 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (entry->seq != seq)
         return seq < consumer->acked_up_to ? MPQ_OK : MPQ_STALE;
-    if (entry->token != (uint32_t)token)
+    if (entry->token != (uint32_t)token) {
+        lengthen_lease(consumer, entry);
         return MPQ_STALE;
+    }
     /* Acks are idempotent. */
     if (entry->state == MPQ_ENTRY_RESOLVED)
         return MPQ_OK;
-    if (entry->state != MPQ_ENTRY_IN_FLIGHT || mpq_lease_is_expired(consumer, entry))
+    /* A ready or delayed entry has a token only if it accepts a late ack (see retry/lease.c). */
+    if (entry->state == MPQ_ENTRY_MOVING || entry->state == MPQ_ENTRY_LOST ||
+        (entry->state != MPQ_ENTRY_IN_FLIGHT && entry->token == 0))
         return MPQ_STALE;
     mpq_resolve(consumer, seq, entry->extent, MPQ_RESOLVE_ACK);
     return MPQ_OK;

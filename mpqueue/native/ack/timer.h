@@ -37,8 +37,9 @@ static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
            mpq_heap_rank(&consumer->leases, entry) <= mpq_now(consumer);
 }
 
-/* Returns true if `token` identifies the current delivery and its lease has not expired. */
-bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, const struct mpq_entry *entry,
+/* Returns true if `token` identifies the current delivery and its lease has not expired. If
+ * the lease has expired, this also rules out a late ack (see retry/lease.c). */
+bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, struct mpq_entry *entry,
                             uint64_t seq, uint64_t token);
 
 /* Converts the due time of a frame to a deadline. Returns 0 if the item is ready: it has no due

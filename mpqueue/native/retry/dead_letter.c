@@ -82,6 +82,7 @@ bool mpq_dead_letter_schedule(struct mpq_consumer *consumer, struct mpq_entry *e
     if (!add_pending(consumer, entry->seq))
         return false;
     mpq_heap_remove(&consumer->ready, entry);
+    entry->token = 0;
     entry->state = MPQ_ENTRY_MOVING;
     mpq_count_moving(consumer, 1);
     return true;

@@ -1,7 +1,10 @@
 /* lease.c - Redeliver items that are not settled within lease_timeout.
  *
  * I1. Only in-flight items that the application has received have a lease.
- * I2. A delivery is stale as soon as its lease expires, even before the item is made ready again.
+ * I2. A delivery ends as soon as its lease expires, even before the item is made ready again. The
+ *     entry keeps the token, so a late ack succeeds until the item is redelivered or moved. Any
+ *     other use of the token clears it, because an application that has learned of the expiry may
+ *     leave its `with` block without finishing the work.
  * I3. If several leases expire together, the application may have been stuck on one of the items
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
  *     single item is blamed (see isolation.c and nack.c). */
@@ -48,6 +51,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         const uint64_t deadline = mpq_heap_min(&consumer->leases);
         if (mpq_heap_second(&consumer->leases) - deadline <= TOGETHER_NS)
             consumer->shared_expiry = mpq_heap_second(&consumer->leases);
+        const uint32_t token = entry->token;
         const mpq_status status =
             deadline <= consumer->shared_expiry
                 ? mpq_entry_release(consumer, entry, MPQ_CAUSE_UNKNOWN,
@@ -55,6 +59,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
                 : mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
         if (status != MPQ_OK)
             return status;
+        entry->token = token;
         mpq_fairness_move_back(consumer, entry);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
     }
@@ -88,6 +93,8 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->heap_index != 0) {
         set_lease(consumer, entry, ns);
+        if (ns == 0) /* The application is giving the item up, so allow no late ack. */
+            entry->token = 0;
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

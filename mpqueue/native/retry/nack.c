@@ -187,10 +187,15 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
-         entry != NULL && status == MPQ_OK; entry = mpq_entry_next(consumer, entry->seq + 1, true))
-        if (entry->state == MPQ_ENTRY_IN_FLIGHT &&
-            (status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, 0, error)) == MPQ_OK) {
+    /* After an expiry, visit the delayed items too, to rule out their late acks. */
+    const bool active = mpq_load(consumer->queue->control->expired_leases) == 0;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
+         entry != NULL && status == MPQ_OK;
+         entry = mpq_entry_next(consumer, entry->seq + 1, active))
+        if (entry->state == MPQ_ENTRY_READY || entry->state == MPQ_ENTRY_DELAYED) {
+            entry->token = 0;
+        } else if (entry->state == MPQ_ENTRY_IN_FLIGHT &&
+                   (status = nack_entry(consumer, entry, MPQ_CAUSE_UNKNOWN, 0, error)) == MPQ_OK) {
             ++*items;
             *bytes += entry->extent;
         }

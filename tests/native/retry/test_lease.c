@@ -44,6 +44,7 @@ static struct {
     enum { READY, IN_FLIGHT, DONE } state;
     struct mpq_item item;
     uint64_t due, attempts;
+    bool may_ack; /* The latest delivery is in flight, or accepts a late ack. */
 } model[ITEMS + 1];
 
 static void expire_leases(uint64_t *expired)
@@ -103,6 +104,7 @@ static void test_leases_expire_exactly_when_due(void)
             CHECK_EQ(item.attempts, ++model[first].attempts);
             mpq_segment_release(item.segment);
             model[first].item = item;
+            model[first].may_ack = true;
             model[first].state = IN_FLIGHT;
             model[first].due = (now + 10 * SECOND + UNIT - 1) & ~(UNIT - 1);
             break;
@@ -111,13 +113,16 @@ static void test_leases_expire_exactly_when_due(void)
             if (model[seq].state == DONE || random_below(&seed, 3) != 0)
                 break;
             item = model[seq].item;
-            CHECK_STATUS(mpq_ack(consumer, seq, item.token, &error), want, error);
-            if (held) {
+            expire_everywhere(consumer, &expired);
+            CHECK_STATUS(mpq_ack(consumer, seq, item.token, &error),
+                         model[seq].may_ack ? MPQ_OK : MPQ_STALE, error);
+            if (model[seq].may_ack) {
                 model[seq].state = DONE;
                 done++;
             }
             break;
         case 2:
+            model[seq].may_ack = false;
             item = model[seq].item;
             CHECK_STATUS(mpq_nack(consumer, seq, item.token, &error), want, error);
             if (held)
@@ -126,6 +131,7 @@ static void test_leases_expire_exactly_when_due(void)
         case 3:
         case 4: {
             const uint64_t more = random_below(&seed, 20) * UNIT * 1000;
+            model[seq].may_ack = held && more != 0;
             item = model[seq].item;
             CHECK_EQ(mpq_is_in_flight(consumer, seq, item.token), held);
             CHECK_STATUS(mpq_lease_extend(consumer, seq, item.token, more, &error), want, error);
@@ -137,11 +143,13 @@ static void test_leases_expire_exactly_when_due(void)
             if (random_below(&seed, 50) == 0) {
                 uint64_t items, bytes, in_flight = 0;
                 expire_everywhere(consumer, &expired);
-                for (uint32_t i = 1; i <= ITEMS; i++)
+                for (uint32_t i = 1; i <= ITEMS; i++) {
+                    model[i].may_ack = false;
                     if (model[i].state == IN_FLIGHT) {
                         in_flight++;
                         model[i].state = READY;
                     }
+                }
                 CHECK_STATUS(mpq_rewind(consumer, &items, &bytes, &error), MPQ_OK, error);
                 CHECK_EQ(items, in_flight);
             }
@@ -170,9 +178,9 @@ static void test_peek_expires_overdue_leases(void)
     CHECK_STATUS(mpq_consumer_peek(consumer, &next, &error), MPQ_OK, error);
     CHECK_EQ(next.seq, item.seq);
     mpq_segment_release(next.segment);
-    CHECK_STATUS(mpq_ack(consumer, item.seq, item.token, &error), MPQ_STALE, error);
     CHECK_STATUS(mpq_skip(consumer, &seq, &error), MPQ_OK, error);
     CHECK_EQ(seq, item.seq);
+    CHECK_STATUS(mpq_ack(consumer, item.seq, item.token, &error), MPQ_STALE, error);
     CHECK_STATUS(mpq_lease_extend(consumer, item.seq, item.token, 1, &error), MPQ_STALE, error);
     mpq_segment_release(item.segment);
     close_consumer(consumer);
@@ -237,6 +245,26 @@ static void test_a_slow_batch_does_not_contain_an_item_twice(void)
     end(queue);
 }
 
+static void test_a_refused_ack_lengthens_the_newer_lease(void)
+{
+    struct mpq_queue *queue = start(SECOND);
+    struct mpq_consumer *consumer = open_consumer(queue);
+    struct mpq_error error;
+    put_ok(queue, "a", 1);
+    struct mpq_item first = reserve_ok(consumer);
+    now += SECOND;
+    struct mpq_item second = reserve_ok(consumer);
+    CHECK_STATUS(mpq_ack(consumer, first.seq, first.token, &error), MPQ_STALE, error);
+    now += 2 * SECOND - 1;
+    CHECK(mpq_is_in_flight(consumer, second.seq, second.token));
+    now += 1;
+    CHECK(!mpq_is_in_flight(consumer, second.seq, second.token));
+    mpq_segment_release(first.segment);
+    mpq_segment_release(second.segment);
+    close_consumer(consumer);
+    end(queue);
+}
+
 int main(int argc, char **argv)
 {
     seed = test_seed(argc, argv);
@@ -244,5 +272,6 @@ int main(int argc, char **argv)
     RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);
     RUN(test_a_slow_batch_does_not_contain_an_item_twice);
+    RUN(test_a_refused_ack_lengthens_the_newer_lease);
     return 0;
 }

@@ -320,3 +320,16 @@ def test_exception_drops_the_rest_of_a_batch_silently(
 def test_apis_that_need_a_queue_reject_a_store(use: Any) -> None:
     with StoreQueue(MemoryStore()) as queue, pytest.raises(TypeError, match="not StoreQueue"):
         use(queue)
+
+
+def test_a_refused_ack_lengthens_the_newer_lease(clock: Clock) -> None:
+    with StoreQueue(MemoryStore(), lease_timeout=3600) as queue, queue.consumer() as consumer:
+        queue.put(b"slow")
+        first = consumer.reserve()
+        clock.ahead += 3600
+        second = consumer.reserve()
+        with pytest.raises(mpqueue.StaleItem):
+            first.ack()
+        for expired in (False, True):
+            clock.ahead += 3600
+            assert second.settled == expired
