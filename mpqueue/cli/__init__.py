@@ -10,7 +10,7 @@ from mpqueue.cli.parser import SUBCOMMANDS, build_parser
 from mpqueue.cli.support import exit_codes, output, pipe_format, stdout_pipe
 from mpqueue.cli.support.signals import Interrupts
 from mpqueue.cli.support.watchdog import discard, watchdog
-from mpqueue.exceptions import TooLarge
+from mpqueue.exceptions import Full, TooLarge
 
 __all__ = ["SUBCOMMANDS", "build_parser", "main"]
 
@@ -83,6 +83,12 @@ def _report_errors(command: Callable[[], int]) -> int:
         output.report(output.describe_error(error))
         if isinstance(error, (exit_codes.InvalidInput, TooLarge)):
             pipe_format.announce_rejection(0)
+        elif isinstance(error, Full) and pipe_format.carries_jobs(0):
+            output.report(
+                "the next run repeats each job whose output was not stored completely, so the "
+                "pipeline makes no progress unless that output fits at once. Use a smaller "
+                "--batch, raise the limit, or wait for space with `put --on-full block`"
+            )
     finally:
         try:
             sys.stdout.flush()

@@ -88,6 +88,17 @@ def test_a_full_or_sealed_destination_costs_no_attempt(sealed: bool) -> None:
     assert bodies("a") == [b"1"]
 
 
+def test_a_batch_that_does_not_fit_is_explained() -> None:
+    fill(b"1", b"2")
+    mpqueue.Queue("b", capacity=1).close()
+    argv = [*MPQUEUE, "exec", "a", "--until-empty", "--batch=2", "--", "cat"]
+    with forked.Popen(argv, stdout=subprocess.PIPE) as jobs:
+        argv = [*MPQUEUE, "put", "b", "--on-full=fail"]
+        put = forked.run(argv, stdin=jobs.stdout, stderr=subprocess.PIPE)
+    assert (put.returncode, bodies("a")) == (6, [b"1", b"2"])
+    assert b"smaller --batch" in put.stderr
+
+
 def test_the_first_output_is_sent_alone() -> None:
     fill(b"echo 1", b"echo 2", b"true", b"echo >go")
     os.mkfifo("go")
