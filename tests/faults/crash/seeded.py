@@ -414,6 +414,14 @@ BUGS = (
         copies("attempts"),
     ),
     Bug(
+        "the last nack removes an item before its dead letter exists",
+        "retry/dead_letter.c",
+        "    status = store(consumer, seq, copy, error);\n    if (status == MPQ_NO_SPACE",
+        "    if (resolve_moved(consumer, seq, error) == MPQ_OK)\n"
+        "        return store(consumer, seq, copy, error);\n    if (status == MPQ_NO_SPACE",
+        copies("last-nack"),
+    ),
+    Bug(
         "the token of an expired lease can ack a redelivered item",
         "consumer/reserve.c",
         "entry->token = ++consumer->next_token;",

@@ -313,6 +313,7 @@ static const struct scenario scenarios[] = {
     {"checkpoint", 2, false, false, false, before_segments, ack_all, op_checkpoint},
     {"dead-letter", 2, false, false, false, before_no_dead, reserve_remaining, op_dead_letter},
     {"attempts", 2, false, false, false, before_dead, reserve_remaining, op_attempts},
+    {"last-nack", 2, false, false, false, before_dead, reserve_remaining, op_last_nack},
     {"redrive", 2, false, false, false, before_dead_letters, take_dead_letters, op_redrive},
     {"lease", 2, false, false, false, before_few, reserve_remaining, op_lease},
     {"put-delayed", 2, false, false, false, before_few, child_open, op_put_delayed},

@@ -137,6 +137,7 @@ void op_close(void *run);
 void reserve_remaining(void *run);
 void op_dead_letter(void *run);
 void op_attempts(void *run);
+void op_last_nack(void *run);
 void op_lease(void *run);
 void op_put_delayed(void *run);
 void op_retry(void *run);

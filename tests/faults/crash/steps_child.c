@@ -83,7 +83,8 @@ mpq_status attach(const struct run *run, struct mpq_queue **queue, struct mpq_er
     args.options.max_members = 8;
     args.options.interval_items = 1; /* Otherwise only some children would flush. */
     args.options.lease_timeout_ns = 1000000 * MPQ_MS;
-    args.options.max_attempts = run->scenario->op == op_attempts ? 1 : 0;
+    args.options.max_attempts =
+        run->scenario->op == op_attempts || run->scenario->op == op_last_nack;
     args.options.durability = run->scenario->durability;
     args.options.key_window = is_keyed(run->scenario) ? 256 : 0;
     const struct mpq_call call = soon();
@@ -406,6 +407,24 @@ void op_attempts(void *argument)
         report_failure(run, status, &error);
     for (uint32_t i = 0; i < 3 && i < run->taken; i += 2)
         run->shared->dead[id_of(&run->items[i])] = RETURNED;
+}
+
+/* Fails an item's last attempt as Item.nack() does, which dead-letters it without a reserve. */
+void op_last_nack(void *argument)
+{
+    struct run *run = argument;
+    struct mpq_error error = {.message = "the item was not dead-lettered"};
+    if (run->taken == 0)
+        return;
+    const struct mpq_item *item = &run->items[0];
+    const uint32_t id = id_of(item);
+    const uint64_t depth = mpq_depth(run->queue);
+    const mpq_status status =
+        mpq_nack_delayed(run->consumer, item->seq, item->token, true, 0, &error);
+    mpq_dead_letter_if_exhausted(run->consumer, item->seq, NULL);
+    if (status != MPQ_OK || mpq_depth(run->queue) >= depth)
+        report_failure(run, MPQ_INTERNAL, &error);
+    run->shared->dead[id] = RETURNED;
 }
 
 void op_lease(void *argument)

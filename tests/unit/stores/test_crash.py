@@ -198,3 +198,20 @@ def test_crash_with_concurrent_producers_loses_nothing(durability: Any, dies_at:
         found = {item.body for item in consumer.drain(ack="on_read")}
     assert accepted - doubtful <= found
     assert found.isdisjoint(acked)
+
+
+def test_a_crash_during_the_last_nack_leaves_the_item_or_its_dead_letter() -> None:
+    store, outcomes = FaultyStore(), set()
+    with StoreQueue(store, max_attempts=1, key_window=10) as queue, queue.consumer() as consumer:
+        queue.put(b"job", key="job")
+        item, first = consumer.reserve(), len(store.log)
+        item.nack()
+        log = store.log.copy()
+    for commits in range(first, len(log) + 1):
+        store.log = log[:commits]
+        with StoreQueue(store.survivor(0), max_attempts=1, key_window=10) as queue:
+            outcomes.add((len(queue), len(queue.dead)))
+            with queue.consumer() as consumer:
+                assert consumer.reserve(0) is None
+            assert [letter.body for letter in queue.dead] == [b"job"]
+    assert outcomes == {(1, 0), (0, 1)}
