@@ -39,7 +39,7 @@ from mpqueue._core.task_flow import TaskFlow, Verdict
 from mpqueue._core.task_matching import Call, Delivery, choose, failed_items, reason_for
 from mpqueue._model.stats import Stats
 from mpqueue._native import FastTasks, interrupts
-from mpqueue._util import blame, call_stack, log, uncommitted
+from mpqueue._util import blame, call_stack, log, task_groups, uncommitted
 from mpqueue._util.call_stack import is_application
 from mpqueue._util.plural import count
 from mpqueue.exceptions import Empty, MpqueueError, Sealed, StaleItem, UnfinishedTasks
@@ -255,6 +255,7 @@ class Tasks(FastTasks):
         stack = call_stack.capture(2)
         if (found := unwinding.current(stack)) is not None:
             found.count(+1)
+        task_groups.repair()
         self._flow.record_get(stack.frames)
         self._last_caller = stack.caller
         if stack.task:
@@ -418,6 +419,7 @@ class Tasks(FastTasks):
         interrupted stays unacked.
         """
         stack = call_stack.capture(2)
+        task_groups.repair()  # The next get() may take the fast path.
         in_callback, found = unwinding.done_callback(stack)
         found = found or unwinding.current(stack)
         verdict = Verdict.FINISHED if found else self._flow.check_done(stack.frames)

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, ref
 
 from mpqueue._native import is_shutdown
-from mpqueue._util import cancellations
 from mpqueue._util.call_stack import Stack, calling_task, capture, is_application, running_loop
 from mpqueue._util.code_cache import code_cache
 from mpqueue._util.control_flow import ControlFlow
@@ -172,7 +171,6 @@ def _cancellation() -> Unwinding | None:
     This happens in two cases: a task catches CancelledError to leave its loop and then calls
     task_done(), or the caller is a done callback, in which CancelledError is never raised.
     """
-    requests = cancellations.of_current_task()
     if (loop := running_loop()) is None:
         # This thread has no event loop, so report the cancellation of the task that started it with
         # to_thread(), if any. That task may not have suspended itself since it was canceled: from
@@ -183,7 +181,7 @@ def _cancellation() -> Unwinding | None:
     task = asyncio.current_task(loop)
     if task is None:
         return interruption() if is_shutdown(None) else None
-    if not requests:
+    if not (requests := task.cancelling()):
         return None
     known, found = _cancellations.get(task, (0, None))
     if requests > known:

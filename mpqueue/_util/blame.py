@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 from mpqueue._native import cancellation_is_shutdown, interrupts
-from mpqueue._util import cancellations, log
+from mpqueue._util import log
 from mpqueue._util.call_stack import running_loop
 
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
@@ -40,7 +40,7 @@ def is_shared(error: object, depth: int = 0) -> bool:
     # group cancels all of its tasks when one of them fails.
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
-    return any(cancellations.of_task(task) for task in asyncio.all_tasks(loop) if task is not this)
+    return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)
 
 
 def report_exit(path: object, error: object) -> None:

@@ -161,6 +161,12 @@ def calling_task() -> Any:
     return capture(0).task
 
 
+def task_cancellations() -> int:
+    """Return the current asyncio task's number of pending cancellations, or 0 outside a task."""
+    task = (loop := running_loop()) and sys.modules["asyncio"].current_task(loop)
+    return task.cancelling() if task else 0
+
+
 def _anyio_future(frame: FrameType) -> Any:
     """Return the asyncio future of the call that an AnyIO worker thread is running.
 

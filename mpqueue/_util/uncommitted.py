@@ -23,7 +23,7 @@ from typing import Any, TypeVar, cast
 
 from mpqueue._native import count_put, is_shutdown
 from mpqueue._native import puts_started as puts_started
-from mpqueue._util import call_stack
+from mpqueue._util import call_stack, task_groups
 from mpqueue.exceptions import UnsettledItem
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -98,6 +98,7 @@ def begin_block() -> int:
     The puts of asyncio tasks that the caller creates from now on belong to that item.
     """
     if call_stack.running_loop():
+        task_groups.repair()
         puts = _own_puts()
         puts.block = object()
         _block.set((puts, puts.block))

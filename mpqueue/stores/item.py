@@ -14,7 +14,8 @@ from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
 from mpqueue._native import cancellation_is_shutdown, interrupts, is_shutdown
-from mpqueue._util import blame, cancellations, uncommitted
+from mpqueue._util import blame, uncommitted
+from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
 from mpqueue.exceptions import Closed, StaleItem, UnsettledItem
 from mpqueue.stores.entry import Entry
@@ -258,7 +259,7 @@ class StoreItem(Generic[T]):
                 self._consumer._require(self)
         self._start(entering=True)
         if not self._blocks:
-            self._cancellations, self._interrupts = cancellations.of_current_task(), interrupts()
+            self._cancellations, self._interrupts = task_cancellations(), interrupts()
             self._puts_started = uncommitted.begin_block()
         self._blocks += 1
         try:
@@ -276,7 +277,7 @@ class StoreItem(Generic[T]):
         if kind is None and not self._rejected:
             if self._blocks:
                 return
-            canceled = cancellations.of_current_task() > self._cancellations
+            canceled = task_cancellations() > self._cancellations
             if (canceled and cancellation_is_shutdown()) or interrupts() > self._interrupts:
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
                 # the item without counting an attempt.

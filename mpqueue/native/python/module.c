@@ -193,7 +193,6 @@ static int module_traverse(PyObject *module, visitproc visit, void *arg)
     Py_VISIT(state->running_loop);
     Py_VISIT(state->record_read);
     Py_VISIT(state->begin_block);
-    Py_VISIT(state->task_cancellations);
     for (int i = 0; i < FAST_METHODS; i++) {
         Py_VISIT(state->fast[i].descriptor);
         Py_VISIT(state->fast[i].general);
@@ -217,7 +216,6 @@ static int module_clear(PyObject *module)
     Py_CLEAR(state->running_loop);
     Py_CLEAR(state->record_read);
     Py_CLEAR(state->begin_block);
-    Py_CLEAR(state->task_cancellations);
     Py_CLEAR(state->asyncio_name);
     Py_CLEAR(state->back_name);
     Py_CLEAR(state->gevent_name);

@@ -41,12 +41,14 @@ static int task_cancellations(struct state *state)
 {
     if (!may_run_loop(state))
         return 0;
-    PyObject *function = function_import(&state->task_cancellations, "mpqueue._util.cancellations",
-                                         "of_current_task");
-    PyObject *count = function ? PyObject_CallNoArgs(function) : NULL;
+    PyObject *asyncio = PyImport_GetModule(state->asyncio_name);
+    PyObject *task = asyncio ? PyObject_CallMethod(asyncio, "current_task", NULL) : NULL;
+    PyObject *count = task ? PyObject_CallMethod(task, "cancelling", NULL) : NULL;
     const long result = count ? PyLong_AsLong(count) : 0;
-    error_ignore();
+    error_ignore(); /* An error occurs if the caller is not in an asyncio task. */
     Py_XDECREF(count);
+    Py_XDECREF(task);
+    Py_XDECREF(asyncio);
     return (int)result;
 }
 

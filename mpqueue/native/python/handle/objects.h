@@ -71,7 +71,7 @@ struct consumer_object {
 /* A snapshot of event counters. If one of them increases during a `with` block, the work of the
  * block may be unfinished. See python/checks/block_events.c. */
 struct block_events {
-    int cancellations; /* see mpqueue/_util/cancellations.py */
+    int cancellations; /* the value of Task.cancelling(), or 0 outside an asyncio task */
     unsigned interrupts; /* the value of interrupts_count() */
     unsigned long long puts; /* the value of `puts_started` */
 };

@@ -50,7 +50,7 @@ struct state {
     PyObject *asyncio_name, *back_name; /* the interned strings "asyncio" and "f_back" */
     PyObject *gevent_name; /* the interned string "gevent.monkey" */
     PyObject *running_loop; /* NULL until asyncio is imported, then asyncio._get_running_loop */
-    PyObject *record_read, *begin_block, *task_cancellations; /* caches for function_import() */
+    PyObject *record_read, *begin_block; /* caches for function_import() */
 };
 
 struct state *state_of(PyTypeObject *type);

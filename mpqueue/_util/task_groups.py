@@ -1,0 +1,37 @@
+"""Make `Task.cancelling()` reliable before Python 3.13.
+
+A TaskGroup cancels its parent task when a child fails, and later withdraws that request. Before
+Python 3.13, it does not withdraw a request that it makes while the parent is waiting at the end of
+the `async with` block. A job that handles the child's error then looks like one that was canceled,
+and the task has no record of the difference. On those versions, this module therefore wraps a
+method of TaskGroup to withdraw the request when the last child has ended, as Python 3.13 does.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+
+def repair() -> None:
+    """Install the correction if asyncio is imported and needs it. Call this before each job."""
+    module = sys.modules.get("asyncio.taskgroups") if sys.version_info < (3, 13) else None
+    if task_group := getattr(module, "TaskGroup", None):
+        _wrap(task_group)
+
+
+@functools.cache
+def _wrap(task_group: Any) -> None:
+    original = task_group._on_task_done
+
+    def on_task_done(group: Any, child: Any) -> None:
+        requested = group._parent_cancel_requested
+        original(group, child)
+        if group._exiting and group._parent_cancel_requested and not requested:
+            # Take the request over from the group, so that it cannot be withdrawn twice.
+            group._parent_cancel_requested, group._mpqueue_requested = False, True
+        if not group._tasks and vars(group).pop("_mpqueue_requested", False):
+            group._parent_task.uncancel()
+
+    task_group._on_task_done = on_task_done
