@@ -77,7 +77,7 @@ class LoopState(Generic[T]):
                 item._on_drop = _DropRecorder(self)
             # Another thread may have settled the item since the check above.
             elif not item.settled:
-                item._unreserve()
+                item.release()
                 self._dropped.append(item.seq)
         # Drop this reference, or the traceback of the error below would keep the item alive.
         del item
