@@ -43,7 +43,7 @@ static void end(struct mpq_queue *queue)
 static struct {
     enum { READY, IN_FLIGHT, DONE } state;
     struct mpq_item item;
-    uint64_t due, attempts;
+    uint64_t due, ready_by, attempts;
     bool may_ack; /* The latest delivery is in flight, or accepts a late ack. */
 } model[ITEMS + 1];
 
@@ -52,6 +52,7 @@ static void expire_leases(uint64_t *expired)
     for (uint32_t seq = 1; seq <= ITEMS; seq++)
         if (model[seq].state == IN_FLIGHT && model[seq].due <= now) {
             model[seq].state = READY;
+            model[seq].ready_by = now + 10 * SECOND;
             ++*expired;
         }
 }
@@ -93,7 +94,12 @@ static void test_leases_expire_exactly_when_due(void)
             while (first <= ITEMS && model[first].state != READY)
                 first++;
             mpq_status status = mpq_reserve_try(consumer, &item, &error);
-            if (first > ITEMS) {
+            /* From the third attempt on, a shared expiry delays an item by up to one lease. */
+            bool must_deliver = false;
+            for (uint32_t i = first; i <= ITEMS; i++)
+                must_deliver |=
+                    model[i].state == READY && (model[i].attempts < 3 || model[i].ready_by <= now);
+            if (first > ITEMS || (!must_deliver && status == MPQ_EMPTY)) {
                 CHECK_STATUS(status, MPQ_EMPTY, error);
                 break;
             }

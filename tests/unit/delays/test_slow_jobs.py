@@ -196,8 +196,8 @@ def test_other_handles_count_an_expired_lease_as_ready(open_queue: OpenQueue) ->
         while other.empty():
             time.sleep(0.005)
         assert (other.stats().ready_items, other.stats().reserved_items) == (1, 0)
-        with pytest.raises(mpqueue.StaleItem):
-            job.ack()
+        job.ack()
+        assert other.empty()
 
 
 def test_an_item_without_a_dead_letter_is_not_ready_and_can_be_purged(

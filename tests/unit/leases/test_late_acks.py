@@ -46,7 +46,7 @@ def test_items_that_expired_together_are_acked(q: Any) -> None:
 
 
 def test_a_slow_batch_or_task_acks(open_queue: OpenQueue) -> None:
-    q = open_queue(lease_timeout=0.001, max_attempts=1)
+    q = open_queue(lease_timeout=1e-6, max_attempts=1)
     q.put_many([b"a", b"b", b"c"])
     with q.consumer() as c:
         batch = c.reserve_buffer(2)
