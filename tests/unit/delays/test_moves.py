@@ -35,16 +35,16 @@ def test_requeue_moves_the_item_to_the_tail_and_preserves_its_identity(
 
 
 def test_requeue_without_a_free_segment_leaves_the_item_in_flight(open_queue: OpenQueue) -> None:
-    q = open_queue(segment_size=1 << 16, max_segments=4, durability="none")
+    q = open_queue(segment_size=1 << 16, max_segments=8, durability="none")
     with pytest.raises(mpqueue.Full):
         while True:
             q.put_nowait(b"x" * 5000)
+    q.set_options(max_segments=4)  # The moves cannot free enough segments to meet this limit.
     with q.consumer() as c:
         items = c.reserve_many(len(q))
         with pytest.raises(mpqueue.Full) as full:
             for item in items:
-                if item.seq % 10:  # The others keep every segment in use.
-                    c.requeue(item)
+                c.requeue(item)
         assert full.value.reason == "ring"
         assert not item.settled
         item.ack()
