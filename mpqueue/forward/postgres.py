@@ -251,8 +251,6 @@ _READ_ONLY = ("session is read-only", "server is in hot standby mode", "make a w
 class PostgresTables:
     """A `Sink` that copies records into a PostgreSQL table."""
 
-    _resends_everything = True  # See Prober._answer_sink().
-
     def __init__(self, url: str, options: SinkOptions) -> None:
         given = _parse(url)
         place = [f"{key}={given[key]}" for key in ("host", "port", "dbname") if key in given]
@@ -417,6 +415,7 @@ class PostgresTables:
         receipt, replaced = renew(
             self.receipt, identity, listing, last[1], empty, timeline, self._has_rows
         )
+        self._resends_everything = False  # A former primary keeps its sink offset.
         if is_former_primary(self.receipt, receipt) and not self._acked():
             raise SinkUnavailable(
                 f"{self._server.address} is on an earlier timeline than the server that was used "
@@ -452,6 +451,7 @@ class PostgresTables:
         return _LOCATION % (_PLAIN_FILE if self._plain else _ALL_FILES)
 
     def _must_resend(self, replaced: bool) -> bool:
+        self._resends_everything = True  # See Prober._answer_sink().
         if (choice := self._acked()) is None:
             problem = (
                 "mpq_message may have been replaced, truncated or rewritten, as a whole or in some "

@@ -40,7 +40,8 @@ def check_types(session: Any, allow_weak: bool) -> None:
             accepted.append(types["text"].oid)
         if result.ftype(number) not in accepted or result.fmod(number) not in _FULL_PRECISION:
             raise SinkRefused(
-                f"the type of {table}.{column} can change or reject values; change it to {wanted}"
+                f"the column {table}.{column} must have the type {wanted}, because another type or "
+                "a lower precision could alter or reject values; change it with ALTER TABLE"
             )
 
 

@@ -57,6 +57,7 @@ def renew(
     if foreign := saved.table != table:
         saved = Receipt(table)
     drained = previous > 0 and saved.drained == seq and not has_dropped_rows(saved.partitions)
+    drained &= empty  # Rows that reappear in a drained table come from a restore.
     partitions, replaced = compare_partitions(saved.partitions, listing, drained, has_rows)
     receipt = Receipt(table, max(0, seq) if empty else 0, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)

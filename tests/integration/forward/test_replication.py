@@ -155,11 +155,12 @@ def test_a_nats_replica_that_is_out_of_contact_does_not_count(idle_ns: int, ids:
 def test_forwarding_does_not_return_to_a_former_primary(
     postgres: Any, open_queue: OpenQueue, forward_once: ForwardOnce, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    q, old, new = open_queue(), postgres.leader(), postgres.nodes[0]
+    q, old, new = open_queue(segment_size=1 << 18), postgres.leader(), postgres.nodes[0]
     monkeypatch.setenv("PGHOST", "127.0.0.1,127.0.0.1")
     monkeypatch.setenv("PGPORT", f"{new.port},{old.port}")
     url = f"postgresql://tester:{PASSWORD}@/postgres"
-    q.put(b"1")
+    reclaimed = [b"1" * 20_000] * 100  # These items cannot be resent, and need not be.
+    q.put_many(reclaimed, atomic=False)
     with replica_wait(3600):
         forward_once(url, "--create")
     old.kill()
@@ -172,9 +173,9 @@ def test_forwarding_does_not_return_to_a_former_primary(
     assert f"{hosts([old])} accept writes" in forward_once(url, code=74)
     new.kill()
     assert "earlier timeline" in forward_once(url, code=74)
-    forward_once(url, "--acked=resend")
+    assert "1 resent, 0 lost" in forward_once(url, "--acked=resend", "--strict")
     forward_once(url)
-    assert bodies(old, q) == [b"1", b"2", b"3"]
+    assert bodies(old, q) == [*reclaimed, b"2", b"3"]
 
 
 @pytest.mark.exhaustive

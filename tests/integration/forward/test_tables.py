@@ -124,6 +124,18 @@ def test_a_table_can_be_rewritten_only_while_it_is_drained(
     assert "may have been replaced" in forward_once(url, code=7)
 
 
+def test_restoring_a_drained_table_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    q.put_many([b"1", b"2"])
+    forward_once(url)
+    client.execute("CREATE TABLE dump AS TABLE mpq_message LIMIT 1; DELETE FROM mpq_message")
+    forward_once(url)
+    client.execute("TRUNCATE mpq_message; INSERT INTO mpq_message TABLE dump")
+    assert "may have been replaced" in forward_once(url, code=7)
+
+
 @pytest.mark.parametrize("kind", ["postgres", "file"])
 def test_a_refused_strict_resend_leaves_the_choice_open(
     schema: Schema, forward_once: ForwardOnce, tmp_path: Path, kind: str
