@@ -20,7 +20,7 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util import child_status, uncommitted
-from mpqueue.exceptions import Reject
+from mpqueue.exceptions import Reject, Retry
 
 if TYPE_CHECKING:
     import asyncio
@@ -219,3 +219,19 @@ def _has_unseen_error(task: asyncio.Future[Any]) -> bool:
     """Return whether `task` raised an exception that no code has retrieved."""
     # asyncio has no public form of this flag, which causes "Task exception was never retrieved".
     return task._log_traceback
+
+
+def unwrap_request(error: BaseException) -> BaseException:
+    """Return the `Retry` or `Reject` that a task group has wrapped, or else `error` itself.
+
+    A group is unwrapped only if all of its exceptions make the same request. Of several retries,
+    the one with the longest delay is returned.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        members = [unwrap_request(each) for each in error.exceptions]
+        retries = [each for each in members if isinstance(each, Retry)]
+        if len(retries) == len(members):
+            return max(retries, key=lambda retry: retry.delay or 0)
+        if all(isinstance(each, Reject) for each in members):
+            return members[0]
+    return error

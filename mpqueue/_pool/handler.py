@@ -190,6 +190,7 @@ def _flush_quietly(files: output.OpenFiles) -> None:
 
 
 def _report(position: int, error: BaseException) -> Report:
+    error = completion.unwrap_request(error)
     cause = _summarize(error)
     if isinstance(error, Retry):
         return Report("retry", position, cause if any(error.args) else "", delay=error.delay)

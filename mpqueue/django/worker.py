@@ -119,10 +119,10 @@ def _call(result: TaskResult) -> None:
         value = result.task.func(*context, *result.args, **result.kwargs)
         value = completion.finish(value, async_to_sync(_await))
         cleanup.require_committed()
-    except Retry:
-        _finish(sender, result, TaskResultStatus.READY)
-        raise
     except BaseException as error:
+        if isinstance(completion.unwrap_request(error), Retry):
+            _finish(sender, result, TaskResultStatus.READY)
+            raise
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
         # Send the signal inside the `except` clause, because Django logs the current exception.

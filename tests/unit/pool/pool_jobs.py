@@ -100,7 +100,24 @@ def break_the_worker(directory: str, name: str) -> None:
     raise ValueError("cannot be reported")
 
 
+def in_group(*actions: Any) -> Any:
+    def run(directory: str, name: str) -> None:
+        errors = []
+        for action in actions:
+            try:
+                action(directory, name)
+            except Exception as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("tasks", errors)
+
+    return run
+
+
 ACTIONS: dict[str, Any] = {
+    "retry in group": in_group(in_group(retry_once)),
+    "reject in group": in_group(reject, reject),
+    "mixed group": in_group(reject, fail),
     "put": put_follow_up,
     "ok": lambda *_: None,
     "block": block,

@@ -40,6 +40,13 @@ def test_only_the_failing_jobs_are_charged(rig: Rig, start_method: Any, seed: in
     assert (len(rig.q), summary.exit_code) == (0, 9)
 
 
+def test_retry_and_reject_work_inside_an_exception_group(rig: Rig) -> None:
+    rig.put("retry in group", "reject in group", "mixed group")
+    rig.run(max_attempts=2)
+    assert rig.attempts() == {0: [1, 1], 1: [1], 2: [1, 2]}
+    assert set(rig.dead()) == {1, 2}
+
+
 def test_dead_letters_explain_the_failure(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     rig.put("fail", "segfault", "reject")
     with mpqueue.Queue(rig.q.path, raw=True) as raw:
