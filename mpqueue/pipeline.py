@@ -174,7 +174,7 @@ def put(
     carried = item.headers if headers is None else headers
     codec = queue._bound_codec
     if isinstance(codec, _Bound):
-        plain = bytes(codec._inner.encode(body))
+        plain = codec.plaintext(body)
         stored = codec.encrypt(plain)
     else:
         stored = plain = _native.body_of(body if queue._encode is None else queue._encode(body))

@@ -175,10 +175,13 @@ class _Bound(Generic[T]):
 
     def encode(self, value: T, /) -> bytes:
         """Encode `value` with the inner codec and encrypt the result with the current key."""
+        return self.encrypt(self.plaintext(value))
+
+    def plaintext(self, value: T) -> bytes:
+        """Encode a new item with the inner codec. Raise KeyMismatch if its key was removed."""
+        self._ring.require_current()
         plain = self._inner.encode(value)
-        if type(plain) is not bytes:
-            plain = memoryview(plain).tobytes()
-        return self.encrypt(plain)
+        return plain if type(plain) is bytes else memoryview(plain).tobytes()
 
     def encrypt(self, plain: bytes) -> bytes:
         """Encrypt the output of the inner codec. The result is different each time."""

@@ -57,7 +57,7 @@ class FieldCipher:
         if reason in _FIXED_REASONS:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
-        return PREFIX + base64.b64encode(self._reasons.encode(data)).decode()
+        return PREFIX + base64.b64encode(self._reasons.encrypt(data)).decode()
 
     def decrypt_reason(self, stored: str) -> str:
         """Return the decrypted reason, or UNREADABLE if decryption fails.

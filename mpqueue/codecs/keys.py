@@ -21,6 +21,7 @@ import contextlib
 import itertools
 import os
 import re
+import time
 from collections.abc import Mapping
 from typing import NoReturn
 
@@ -34,6 +35,7 @@ KeyState = tuple[str, str, tuple[tuple[int, bytes], ...], bytes]
 KEY_BYTES = 32
 ID_MAX = (1 << 32) - 1
 CHECK_BYTES = 16
+_FILE_CHECK_S = 1.0
 
 
 class _Unpicklable:
@@ -60,7 +62,7 @@ class KeyRing(_Unpicklable):
 
         `file` is the key file, which is read again whenever a key is missing.
         """
-        self._file = file
+        self._file, self._checked_at = file, time.monotonic()
         self._hashes = library("cryptography.hazmat.primitives.hashes", "crypto")
         self._hkdf = library("cryptography.hazmat.primitives.kdf.hkdf", "crypto").HKDF
         if not keys:
@@ -98,10 +100,27 @@ class KeyRing(_Unpicklable):
 
     def _find(self, id: int) -> _Secret | None:
         """Return key `id`, which may have been added to the key file since the file was read."""
-        if id not in self._keys and os.path.isfile(self._file):  # Opening a pipe could block.
-            with contextlib.suppress(KeyError, OSError, ValueError):
-                self._keys.setdefault(id, read_keys(self._file)._keys[id])
+        if id not in self._keys and (key := self._reread().get(id)):
+            self._keys.setdefault(id, key)
         return self._keys.get(id)
+
+    def _reread(self) -> dict[int, _Secret]:
+        """Return the keys that are now in the key file, or the known keys if it is unreadable."""
+        if os.path.isfile(self._file):  # Opening a pipe could block.
+            with contextlib.suppress(OSError, ValueError):
+                return read_keys(self._file)._keys
+        return self._keys
+
+    def require_current(self) -> None:
+        """Raise KeyMismatch if the current key has been removed from the key file."""
+        if self._file and (now := time.monotonic()) - self._checked_at >= _FILE_CHECK_S:
+            if self._reread().get(self.current) != self._keys[self.current]:
+                raise KeyMismatch(
+                    f"{self._file}: this process encrypts with key {self.current}, which is no "
+                    "longer in the file, so the item was not put. Restart the process to use the "
+                    "new key"
+                )
+            self._checked_at = now
 
     def is_outdated(self, id: int, key_state: KeyState) -> bool:
         """Return whether the queue has a key `id` that is missing or different in this ring.

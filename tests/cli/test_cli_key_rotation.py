@@ -77,3 +77,21 @@ def test_an_item_with_a_retired_key_does_not_block_the_others(spool: Path) -> No
         with QueueListener(q, logging.StreamHandler()):
             pass
         assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_a_producer_does_not_encrypt_with_a_removed_key(
+    spool: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mpqueue.codecs.keys._FILE_CHECK_S", 0)
+    keys, old, new = tmp_path / "keys", f"1 {OLD.hex()}\n", ADDED["correct"]
+    keys.write_text(old)
+    with mpqueue.Queue(spool, codec=Aes(key_file=keys)) as q:
+        for text in "", old + new:  # The file is empty while an editor rewrites it.
+            keys.write_text(text)
+            q.put(b"accepted")
+        keys.write_text(new)
+        with pytest.raises(mpqueue.KeyMismatch, match="no longer in the file"):
+            q.put(b"refused")
+        with q.consumer() as consumer:
+            consumer.reserve().dead_letter("A consumer needs no restart.")
+        assert (len(q), len(q.dead)) == (1, 1)
