@@ -28,6 +28,7 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
+from time import monotonic
 from typing import Any, TypeVar
 
 from nats import errors
@@ -59,17 +60,21 @@ from mpqueue.forward.nats_receipt import (
     hash_created,
     hash_offset,
     hash_servers,
+    hash_settings,
     without_survivor,
 )
 from mpqueue.forward.nats_retention import (
     find_excess,
     find_obstacle,
     find_weakness,
+    forbids_removal,
     has_capacity,
     size_limit,
+    storage_settings,
     stores_subject,
     within_limit,
 )
+from mpqueue.forward.nats_rollout import Rollout
 from mpqueue.forward.nats_servers import Servers, find_unreadable, parse_url
 from mpqueue.forward.nats_timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
@@ -126,6 +131,7 @@ class NatsSubject:
         self._leader = ""  # The id of the stream's leader on this connection.
         self._running: Servers
         self._limits = Limits()
+        self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
         self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
@@ -153,6 +159,7 @@ class NatsSubject:
         self.receipt, self._offset_read = source.receipt, False
         self._acked, self._offered, self._in_doubt = source.acked, source.offered, source.in_doubt
         saved = Receipt.unpack(source.receipt)
+        self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
         self._leader, self._repair_until = "", _NO_OFFSET
         self._may_be_rejected = True  # Whether the server may have rejected the next record before.
@@ -260,6 +267,7 @@ class NatsSubject:
         stream's state, size limits and creation time for other methods, and discards a receipt
         that describes another stream.
         """
+        asked_at = monotonic()
         found, self._created, leader, settings = await self._stream_info()
         if not stores_subject(settings, self._subject):
             raise SinkUnavailable(f"the subject was removed from the stream {self._stream}")
@@ -268,12 +276,18 @@ class NatsSubject:
             self._reordered = 0
         config, self._state = found.config, found.state
         self._clustered = config.num_replicas > 1 or self._is_remote(found.cluster)
-        self.unverified = (*_UNVERIFIED, _UNVERIFIED_IN_CLUSTER) if self._clustered else _UNVERIFIED
+        cluster, self.unverified = found.cluster if self._clustered else None, _UNVERIFIED
+        if cluster:
+            digest = hash_settings(self._created, storage_settings(settings))
+            self._rollout.observe(digest, cluster.leader, cluster.replicas or (), asked_at)
+            self.unverified += (_UNVERIFIED_IN_CLUSTER, *self._rollout.unverified)
+        else:
+            self._rollout.reset()
         if self._clustered and self._leader not in ("", leader):
             # Force a reconnection, because only a new connection checks the stream for gaps.
             raise SinkUnavailable(f"the stream {self._stream} has a new leader")
         checked_before, self._leader = bool(self._leader), leader
-        await self._running.refresh(found.cluster if self._clustered else None)
+        await self._running.refresh(cluster)
         if self._limits.update(settings, self._running.version) and checked_before:
             raise SinkChanged(f"a limit of the stream {self._stream} was lowered")
         if self._clustered and config.num_replicas == 1:
@@ -282,7 +296,8 @@ class NatsSubject:
                 f"cannot fail over; run nats stream edit {self._stream} --replicas 3"
             )
         self._readers_remove = config.retention != api.RetentionPolicy.LIMITS
-        if obstacle := find_obstacle(settings, self._subject):
+        self._size_max = size_limit(config, self._client.max_payload)
+        if obstacle := find_obstacle(settings, self._subject, self._size_max):
             raise self._refusal(obstacle)
         if not self._options.allow_weak:
             version = self._running.version
@@ -291,8 +306,7 @@ class NatsSubject:
             self._running.check_answered()
         weak = self._options.allow_weak and not self._in_doubt
         self._trusts_removals = weak and self._readers_remove
-        self._config = config
-        self._size_max = size_limit(config, self._client.max_payload)
+        self._config, self._settings = config, settings
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
@@ -304,6 +318,7 @@ class NatsSubject:
 
         Restoring the stream's earlier settings then cannot hide a loss.
         """
+        self._rollout.reset()
         refusal = kind(message)
         # The forwarder passes no receipt after a change of address. Its saved receipts may then
         # describe another sink, so change only those that describe this stream.
@@ -369,7 +384,7 @@ class NatsSubject:
         removed = self._removals.checked
         repairing = offset < self._repair_until
         reordered = 0 < seq == self._reordered
-        running = hash_servers(self._limits.to_save(self._running.ids))
+        running = hash_servers(self._limits.to_save(self._running.ids), self._rollout.completed)
         repaired = repairing or reordered or Receipt.unpack(self.receipt).repaired
         fields = repaired, reordered, self._created, running, repairing, removed
         return Receipt(seq, True, *fields, hash_offset(offset)).pack()
@@ -408,7 +423,7 @@ class NatsSubject:
 
         The offset is None if there is no such message.
         """
-        await self._check_settings()
+        await self._rollout.wait(self._check_settings)
         saved = Receipt.unpack(self.receipt)
         if self._evidence().strict:
             await self._running.await_all()  # The server that kept running may answer last.
@@ -419,6 +434,8 @@ class NatsSubject:
         seen.lost = await self._removals.find_loss(
             self._state, self._created, saved.removed, not self._offset_read
         )
+        if self._confirmed and saved.created and self._removals.checked != saved.removed:
+            seen.forbidden = forbids_removal(self._settings, self._running.version)
         end, last = seen.confirmed, await self._message(subject=self._subject)
         # A single server that is behind has lost only the newest messages, which are resent.
         if last and saved.seq and (self._clustered or self._offset(last) >= end):
@@ -481,7 +498,7 @@ class NatsSubject:
             contiguous = links[contiguous]
         if last is not None and self._offset(last) > contiguous and not self._readers_remove:
             self._warn_once(
-                f"the stream lacks {describe_gap(contiguous)}; the missing items will be sent "
+                f"the stream has a gap {describe_gap(contiguous)}; the missing items will be sent "
                 "again and arrive out of order"
             )
         if contiguous == _NO_OFFSET:
@@ -668,7 +685,9 @@ class NatsSubject:
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
-        await self._check_settings()
+        await self._rollout.wait(self._check_settings)
+        if not self._options.allow_weak:
+            self._rollout.check(self._stream, self._created)
         batch = within_limit(batch, self._size_max)
         if batch[0].offset < self._resend_until:
             # Lost records are being resent. _find_last() cannot detect a gap just before the

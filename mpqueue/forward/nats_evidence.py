@@ -24,6 +24,7 @@ class Evidence:
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
+    forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
 
     @property
@@ -41,7 +42,7 @@ class Evidence:
         if not self.receipt or self.weak or self.drained:
             return False
         survived = Receipt.unpack(self.receipt).has_survivor(self.trusted)
-        return bool(self.lost or self.displaced or not survived)
+        return bool(self.lost or self.forbidden or self.displaced or not survived)
 
     def explain(
         self, stream: str, subject: str, gap: tuple[Offset, int] | None, asked: bool
@@ -51,13 +52,14 @@ class Evidence:
         `gap` has the offset and sequence number of the message before the gap, or is None if the
         subject is empty. `asked` is true if an earlier run has already asked.
         """
-        missing = f"all items up to item {self.confirmed[1]}"
+        missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:
-            missing = "messages that may have been"
+            missing = "may lack messages"
         elif gap:
-            missing = describe_gap(gap[0]) + (f" (message {gap[1]})" if gap[1] else "")
+            missing = f"has a gap {describe_gap(gap[0])}"
+            missing += f" (stream sequence {gap[1]})" if gap[1] else ""
         return (
-            f"the stream {stream} lacks {missing} on the subject {subject}. Unread items may be "
+            f"the stream {stream} {missing} on the subject {subject}. Unread items may be "
             f"missing, because {self._reason(asked)}. If readers have processed the missing items, "
             "pass --acked skip. Otherwise, pass --acked resend to send the acked items again and "
             "count those that the queue no longer stores as lost"
@@ -69,6 +71,8 @@ class Evidence:
             return f"the server {'reports lost' if self.lost else 'cannot read some'} messages"
         if self.displaced:
             return self.displaced
+        if self.forbidden:
+            return "messages have disappeared although deny_purge and deny_delete are set"
         if self.receipt == NO_EVIDENCE:
             return "this is not the stream that the forwarder last checked"
         if saved.servers == DISTRUSTED:
@@ -88,8 +92,8 @@ class Evidence:
 
 
 def describe_gap(after: Offset) -> str:
-    """Name the first missing item, given the offset of the item before it or (0, 0)."""
-    return f"the item after item {after[1]}" if any(after) else "the first item"
+    """Describe where a gap begins, given the offset of the item before it or (0, 0)."""
+    return f"after item {after[1]}" if any(after) else "at the first item"
 
 
 def find_displacement(saved: Receipt, confirmed: Offset, found: Offset | None, end: int) -> str:

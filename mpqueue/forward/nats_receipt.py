@@ -15,7 +15,8 @@ the following is enough. If there is none, the operator must choose whether to r
 - The subject has an unbroken chain from the queue's first message (see `nats_chain`).
 
 The sink needs the same evidence if it has refused the stream because of an unsafe setting, such as
-`max_age`, or if a limit was lowered (see `nats_limits`).
+`max_age`, or if a limit was lowered (see `nats_limits`), or if the stream does not permit readers
+to remove messages.
 
 A receipt is evidence only about the stream that `created` identifies. For any other stream, the
 sink discards the whole receipt, and accepts only an unbroken chain. It then reads every message of
@@ -62,6 +63,9 @@ DISTRUSTED = 1
 
 _CREATED_BITS, _SERVER_BITS, _OFFSET_BITS = 32, 24, 16
 _SERVERS = 3
+_SHARED_BITS = 6  # The low bits of each server's hash, which a cluster uses for `Receipt.settings`.
+_SHARED = sum((1 << _SHARED_BITS) - 1 << n * _SERVER_BITS for n in range(_SERVERS))
+_UNKNOWN_SETTINGS = 1 << _SERVER_BITS
 _WIDTHS = (45, 1, 1, 1, _CREATED_BITS, _SERVER_BITS * _SERVERS, 1, 23, _OFFSET_BITS)
 
 
@@ -79,7 +83,7 @@ class Receipt(NamedTuple):
     created: int
     """A hash of the stream's creation time."""
     servers: int = 0
-    """The hashes of the ids of up to three running servers that store the stream."""
+    """The hashes of the ids of up to three running servers of the stream, and `settings`."""
     repairing: int = False
     """Whether the subject has later messages that follow a gap."""
     removed: int = 0
@@ -87,12 +91,19 @@ class Receipt(NamedTuple):
     offset: int = 0
     """A hash of the confirmed offset. Earlier versions saved 0 unless the subject was drained."""
 
+    @property
+    def settings(self) -> int:
+        """The hash of the settings that every replica is known to have. See `nats_rollout`."""
+        return self.servers & _SHARED
+
     def has_survivor(self, ids: Iterable[str]) -> bool:
         """Return whether `ids` includes two of the saved servers, or the only saved one."""
-        saved = {
-            self.servers >> n * _SERVER_BITS & (1 << _SERVER_BITS) - 1 for n in range(_SERVERS)
-        } - {0}
-        return len(saved & {_hash(each, _SERVER_BITS) for each in ids}) >= 1 + (len(saved) > 1)
+        mask = (1 << _SERVER_BITS) - 1
+        if self.servers > mask:  # The receipt describes a cluster.
+            mask &= ~_SHARED
+        saved = {self.servers >> n * _SERVER_BITS & mask for n in range(_SERVERS)} - {0}
+        running = {_hash(each, _SERVER_BITS) & mask for each in ids}
+        return len(saved & running) >= 1 + (len(saved) > 1)
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
@@ -126,15 +137,31 @@ def without_survivor(created: int | None, receipt: int) -> int:
     return ~changed if receipt < 0 else changed
 
 
+def without_settings(created: int, receipt: int) -> int:
+    """Return `receipt` without the record that every replica has the stream's settings."""
+    saved = Receipt.unpack(receipt)
+    if saved.created != created or not saved.servers >> _SERVER_BITS:
+        return receipt
+    changed = saved._replace(servers=saved.servers & ~_SHARED | _UNKNOWN_SETTINGS).pack()
+    return ~changed if receipt < 0 else changed
+
+
+def hash_settings(created: int, text: str) -> int:
+    """Return a value for `Receipt.settings`. It always extends beyond the first server's hash."""
+    value = _hash(f"{created} {text}", 64) & _SHARED
+    return value if value > _UNKNOWN_SETTINGS else _SHARED
+
+
 def hash_created(text: str) -> int:
     """Return a nonzero value for `Receipt.created`."""
     return _hash(text, _CREATED_BITS)
 
 
-def hash_servers(ids: Iterable[str]) -> int:
+def hash_servers(ids: Iterable[str], settings: int = 0) -> int:
     """Return a value for `Receipt.servers`."""
     chosen = sorted(ids)[:_SERVERS]
-    return sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
+    value = sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
+    return value & ~_SHARED | settings if settings else value
 
 
 def hash_offset(offset: Offset) -> int:

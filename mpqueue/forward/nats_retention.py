@@ -25,29 +25,24 @@ _REPLICATES_LIMITS = (2, 15)
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
 
-_ALWAYS_SAFE = frozenset(
-    {
-        # These settings describe the stream, or determine where and how it is stored.
-        *("name", "description", "metadata", "subjects"),
-        *("num_replicas", "placement", "compression"),
-        # These only reject requests. `discard` has no effect without a limit.
-        *("max_consumers", "max_msg_size", "deny_delete", "deny_purge", "discard"),
-        # These affect only readers.
-        *("allow_direct", "mirror_direct", "consumer_limits", "republish"),
-        # These apply only to messages with headers that the sink never sets.
-        *("allow_msg_ttl", "allow_atomic", "allow_batched"),
-        # The sink verifies that the original of a duplicate exists.
-        "duplicate_window",
-    }
-)
+_IRRELEVANT = {
+    # These settings describe the stream, or determine where and how it is stored.
+    *("name", "description", "metadata", "placement", "compression"),
+    # These affect only readers.
+    *("max_consumers", "allow_direct", "mirror_direct", "consumer_limits", "republish"),
+}
+_ALWAYS_SAFE = {
+    *_IRRELEVANT,
+    *("subjects", "num_replicas"),
+    # These only reject requests. `discard` has no effect without a limit.
+    *("max_msg_size", "deny_delete", "deny_purge", "discard"),
+    # These apply only to messages with headers that the sink never sets.
+    *("allow_msg_ttl", "allow_atomic", "allow_batched"),
+    # The sink verifies that the original of a duplicate exists.
+    "duplicate_window",
+}
 _UNKNOWN = "which is not known to be safe; use a stream without that setting"
-_LIMIT = (
-    "so it can discard unread messages; either remove the limit or replace it with max_msgs and "
-    "discard=new (max_bytes with discard=new is safe only in NATS 2.10.5 or later, and a cluster "
-    "needs NATS 2.15 or later for either limit)"
-)
 _EXPLANATIONS = {
-    **dict.fromkeys(("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"), _LIMIT),
     "storage": "so it is stored in memory and a restart would empty it; use file storage",
     "retention": "so it discards unread messages when their consumers are deleted or changed; use "
     "limits or workqueue retention",
@@ -60,7 +55,24 @@ def stores_subject(config: Mapping[str, Any], subject: str) -> bool:
     return any(_matches(pattern, subject) for pattern in config.get("subjects") or ())
 
 
-def find_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
+def storage_settings(config: Mapping[str, Any]) -> str:
+    """Serialize the settings that can affect which messages a replica keeps.
+
+    Default values are omitted, because a server upgrade adds settings.
+    """
+    names = (name for name in config.keys() - _IRRELEVANT if not _is_default(config[name]))
+    return json.dumps({name: config[name] for name in names}, sort_keys=True, default=str)
+
+
+def forbids_removal(config: Mapping[str, Any], version: tuple[int, ...]) -> bool:
+    """Return whether neither a reader nor a setting can remove the sink's messages."""
+    denied = config.get("deny_purge") and config.get("deny_delete")
+    if not denied or config["retention"] != "limits" or config.get("allow_msg_ttl"):
+        return False
+    return all(_is_default(config[name]) or _is_safe(config, name, version) for name in config)
+
+
+def find_obstacle(config: Mapping[str, Any], subject: str, limit: tuple[int, str]) -> str | None:
     """Describe why the sink cannot use the stream even with `allow_weak`, or return None."""
     if config.get("sealed") or config.get("no_ack"):
         return (
@@ -72,6 +84,11 @@ def find_obstacle(config: Mapping[str, Any], subject: str) -> str | None:
         return (
             f"the stream {config['name']} has a subject_transform that applies to {subject}, so "
             "the forwarder cannot find the messages that it has sent; remove the transform"
+        )
+    if limit[0] <= _OVERHEAD:
+        return (
+            f"no item fits in the stream {config['name']}, because {limit[1]} is {limit[0]} and "
+            f"each item needs up to {_OVERHEAD} bytes of overhead; raise the limit"
         )
     return None
 
@@ -88,7 +105,7 @@ def find_weakness(
         if not (_is_default(value) or _is_safe(config, name, version)):
             value = f"{value / 1e9:.10g}s" if name == "max_age" else value
             setting = name if isinstance(value, dict | list | bool) else f"{name}={value}"
-            return f"the stream {stream} has {setting}, {_EXPLANATIONS.get(name, _UNKNOWN)}"
+            return f"the stream {stream} has {setting}, {_explain(name, version, clustered)}"
     if config["retention"] == "workqueue" and config["subjects"] != [subject]:
         return (
             f"the stream {stream} removes consumed messages and accepts other publishers, so "
@@ -109,7 +126,8 @@ def find_weakness(
             "2.10 or later and set sync_interval: always"
         )
     # A consumer can read from such a replica, but the sink can check only the leader.
-    limits = [f"{name}={config[name]}" for name in ("max_msgs", "max_bytes") if config[name] > 0]
+    names = "max_msgs", "max_bytes", "max_msg_size"
+    limits = [f"{name}={config[name]}" for name in names if config.get(name, 0) > 0]
     if clustered and limits and version < _REPLICATES_LIMITS:
         return (
             f"the replicated stream {stream} has {limits[0]}, and in NATS {version[0]}.{version[1]}"
@@ -117,6 +135,17 @@ def find_weakness(
             "2.15 or later, or remove the limit while all replicas are running"
         )
     return None
+
+
+def _explain(name: str, version: tuple[int, ...], clustered: bool) -> str:
+    """Return the consequence of an unsafe setting, and the remedy for this deployment."""
+    if name not in ("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"):
+        return _EXPLANATIONS.get(name, _UNKNOWN)
+    text = "so it can discard unread messages; remove the limit"
+    if not clustered or version >= _REPLICATES_LIMITS:
+        usable = _is_safe({"discard": "new"}, name, version)
+        text += " or set discard=new" if usable else " or replace it with max_msgs and discard=new"
+    return f"{text} while all replicas are running" if clustered else text
 
 
 def _is_default(value: object) -> bool:

@@ -65,7 +65,7 @@ class Pacer:
                 self._shrink(sum(map(_size, records)), _ASSUMED_TIMEOUT_S)
             if self._failing and len(records) == 1:
                 seq, size = records[0].offset[1], len(records[0].body)
-                error.args = (f"item {seq} ({count(size, 'byte')}) keeps failing: {error}",)
+                error.args = (f"{error} (next to send: item {seq}, {count(size, 'byte')})",)
             self._failing = True
             if took >= timeout_s:
                 remedy = "increase --timeout"

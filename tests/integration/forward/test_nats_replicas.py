@@ -84,7 +84,7 @@ def test_a_batch_in_flight_does_not_hide_that_the_leader_omitted_a_message(
     send_unconfirmed(replica, forward_once)
     omit(replica, gone)
     text = forward_once(replica.url, code=7)
-    assert f"lacks the item after item {gone - 1} (message {gone - 1})" in text
+    assert f"has a gap after item {gone - 1} (stream sequence {gone - 1})" in text
     assert "message 5 was confirmed as item 5, but is now item 6" in text
     forward_once(replica.url, "--acked", choice)
     assert "0 sent, 0 skipped, 0 resent, 0 lost" in forward_once(replica.url)
@@ -116,7 +116,7 @@ def test_renumbering_needs_no_choice_if_the_subject_is_complete(
 
 
 @pytest.mark.usefixtures("clustered")
-@pytest.mark.parametrize("limit", ["max_msgs", "max_bytes"])
+@pytest.mark.parametrize("limit", ["max_msgs", "max_bytes", "max_msg_size"])
 def test_a_limit_is_refused_if_replicas_can_diverge(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, limit: str
 ) -> None:
@@ -191,5 +191,5 @@ def test_the_request_for_a_choice_names_the_gap_and_the_event(
     restart_without(nats, 3)
     for reason in ("the server has restarted", "an earlier run asked for --acked"):
         text = forward_once(nats.url, code=7)
-        assert "lacks the item after item 2 (message 2)" in text
+        assert "has a gap after item 2 (stream sequence 2)" in text
         assert f"because {reason}" in text

@@ -206,7 +206,7 @@ def test_a_record_that_keeps_failing_is_named(open_queue: OpenQueue) -> None:
         mock.patch.object(Backoff, "next", return_value=0),
     ):
         Forwarder(q, sink, on_warning=warnings.append).run(once=True)
-    assert "item 1 (5 bytes) keeps failing" in warnings[1]
+    assert "reset (next to send: item 1, 5 bytes)" in warnings[1]
 
 
 def test_a_rejection_does_not_show_decrypted_data(postgres: Any, open_queue: OpenQueue) -> None:

@@ -1,0 +1,95 @@
+"""Decide whether every replica of a NATS stream has received the stream's current settings.
+
+NATS replicates settings and messages separately. A replica that has missed a change can therefore
+apply its old settings to newer messages, and discard them. The sink can read only from the leader,
+so it prevents this loss instead: it sends nothing until it has seen each replica running and up to
+date under the current settings. The receipt records that fact, so a replica may fail afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from mpqueue.forward.nats_receipt import DISTRUSTED, Receipt, without_settings
+from mpqueue.forward.sink import SinkUnavailable
+
+_HEARTBEAT_S = 1.0
+_POLL_S = 0.05
+
+
+class Rollout:
+    """The replicas that have the current settings. `wait_s` limits the wait for the others."""
+
+    def __init__(self, wait_s: float) -> None:
+        self._wait_s, self._deadline = wait_s, 0.0
+        self.reset()
+
+    def reset(self) -> None:
+        """Discard all observations."""
+        self._settings = self._saved = 0
+        self._since: dict[str, float] = {}  # When each replica was first seen to be up to date.
+        self._updated: set[str] = set()
+        self._pending: list[str] = []
+
+    def resume(self, saved: Receipt) -> None:
+        """Start a connection with the given receipt."""
+        self._deadline = monotonic() + self._wait_s
+        if saved.servers == DISTRUSTED:
+            self.reset()
+        elif saved.created:
+            self._saved = saved.settings
+
+    @property
+    def completed(self) -> int:
+        """The hash of the current settings if every replica has them, or else 0."""
+        return 0 if self._pending else self._settings
+
+    @property
+    def unverified(self) -> tuple[str, ...]:
+        """The phrases for `Sink.unverified`."""
+        text = "whether the replica {} has the stream's settings, which is required for sending"
+        return tuple(map(text.format, self._pending))
+
+    def observe(self, settings: int, leader: str, replicas: Sequence[Any], asked_at: float) -> None:
+        """Record the leader's response to a request that was sent at the time `asked_at`."""
+        if settings != self._saved:
+            self._saved = 0
+        if settings != self._settings:
+            self._settings, self._since, self._updated = settings, {}, set()
+            self._deadline = monotonic() + self._wait_s
+        self._updated.add(leader)
+        for each in replicas:
+            silent_s = (each.active or 0) / 1e9
+            if each.offline or not 0 < silent_s < 2 * _HEARTBEAT_S:
+                self._since.pop(each.name, None)
+            elif each.current:
+                # A killed replica is reported as current for several seconds, and a restarted one
+                # needs a heartbeat to learn of new settings. Therefore, require a later contact.
+                since = self._since.setdefault(each.name, monotonic())
+                if asked_at - silent_s > since + _HEARTBEAT_S:
+                    self._updated.add(each.name)
+        self._pending = [] if self._saved else sorted({r.name for r in replicas} - self._updated)
+        self._saved = self.completed
+
+    async def wait(self, refresh: Callable[[], Awaitable[None]]) -> None:
+        """Call `refresh`, and repeat it for a limited time while a replica is pending."""
+        await refresh()
+        while self._pending and monotonic() < self._deadline:
+            await asyncio.sleep(_POLL_S)
+            await refresh()
+
+    def check(self, stream: str, created: int) -> None:
+        """Raise SinkUnavailable if a replica may have other settings."""
+        if self._pending:
+            error = SinkUnavailable(
+                f"the replica {self._pending[0]} is down or behind and may not have the current "
+                f"settings of the stream {stream}, so it could discard new messages; start it, "
+                "replace it with nats stream cluster peer-remove, or pass --allow-weak"
+            )
+            # Undoing the change must not end the wait.
+            error._distrust = partial(without_settings, created)
+            raise error

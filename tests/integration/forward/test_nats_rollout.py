@@ -1,0 +1,159 @@
+"""The NATS sink sends only under settings that every replica has received.
+
+A single server imitates a cluster, and the clock advances only when the stream is described.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+
+import mpqueue
+from brokers import Nats
+from conftest import OpenQueue
+from forward_rig import ForwardOnce, bodies, forward_once
+from mpqueue.forward import Forwarder, SinkUnavailable, open_sink
+from mpqueue.forward.reconcile import Reconciler
+from test_nats_removals import FIVE, clustered, create_stream, nats, restart_without, server
+
+__all__ = ["clustered", "forward_once", "nats", "server"]  # fixtures
+
+WAITING = "the replica follower is down or behind"
+
+
+class Follower:
+    """A replica. After it has stopped, it is still reported as current."""
+
+    running = current = True
+    now = contact = 0.0
+
+
+@pytest.fixture
+def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Follower:
+    from mpqueue.forward.nats import NatsSubject
+
+    async def request(sink: Any, operation: str, **arguments: Any) -> Any:
+        response = await original(sink, operation, **arguments)
+        if operation == "STREAM.INFO":
+            peer.contact = peer.now if peer.running else peer.contact
+            peer.now += 0.25
+            state = {"current": peer.current, "active": int((peer.now - peer.contact) * 1e9)}
+            response["cluster"]["replicas"] = [{"name": "follower", **state}]
+            sink._running._replies["follower"] = "id", "2.10.0"
+        return response
+
+    original, peer = NatsSubject._request, Follower()
+    monkeypatch.setattr(NatsSubject, "_request", request)
+    monkeypatch.setattr("mpqueue.forward.nats_rollout._POLL_S", 0)
+    for module in ("nats", "nats_rollout"):
+        monkeypatch.setattr(f"mpqueue.forward.{module}.monotonic", lambda: peer.now)
+    create_stream(nats)
+    return peer
+
+
+@pytest.fixture
+def q(open_queue: OpenQueue) -> mpqueue.Queue:
+    queue = open_queue()
+    queue.put_many(FIVE)
+    return queue
+
+
+@pytest.fixture
+def run(nats: Nats, q: mpqueue.Queue, forward_once: ForwardOnce) -> Any:
+    return partial(forward_once, nats.url, "--retry-timeout", "0s")
+
+
+def edit(nats: Nats, **config: Any) -> None:
+    """Replace the stream's settings. Omitted ones return to their defaults."""
+    nats.call(lambda js: js.update_stream(**{"name": "mpq", "subjects": ["mpq.>"], **config}))
+
+
+@pytest.mark.parametrize("fault", ["running", "current"])
+def test_the_first_item_waits_for_every_replica(follower: Follower, run: Any, fault: str) -> None:
+    setattr(follower, fault, False)
+    assert WAITING in run(code=74)
+    setattr(follower, fault, True)
+    assert "5 sent" in run()
+
+
+def test_allow_weak_applies_to_one_run(follower: Follower, q: mpqueue.Queue, run: Any) -> None:
+    follower.running = False
+    assert "5 sent" in run("--allow-weak")
+    q.put(b"6")
+    assert WAITING in run(code=74)
+
+
+def test_a_replica_may_fail_after_it_has_the_settings(
+    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any
+) -> None:
+    run()
+    follower.running = False
+    restart_without(nats)
+    edit(nats, description="irrelevant")
+    for options in ((), ("--name", "renamed"), ()):
+        q.put(b"6")
+        assert "1 sent" in run(*options)
+
+
+@pytest.mark.parametrize(
+    ("change", "code"),
+    [({"max_msgs": 100}, 7), ({"duplicate_window": 5}, 74), ({"subjects": ["mpq.>", "x"]}, 74)],
+)
+def test_undoing_a_change_does_not_end_the_wait(
+    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any, change: Any, code: int
+) -> None:
+    run()
+    q.put(b"6")
+    follower.running = False
+    edit(nats, **change)
+    run(code=code)
+    edit(nats)
+    assert WAITING in run(code=74)
+    follower.running = True
+    assert "1 sent" in run()
+
+
+def test_a_change_between_two_batches_is_saved(
+    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def confirm(*arguments: Any, **options: Any) -> Any:
+        follower.running = False
+        edit(nats, duplicate_window=5)
+        return original(*arguments, **options)
+
+    original = Reconciler.confirm
+    monkeypatch.setattr(Reconciler, "confirm", confirm)
+    with pytest.raises(SinkUnavailable, match=WAITING):
+        Forwarder(q, open_sink(nats.url), batch=1, retry_timeout=0).run(once=True)
+    edit(nats)
+    assert WAITING in run(code=74)
+    assert bodies(nats, q) == FIVE[:1]
+
+
+def test_a_removal_that_no_reader_can_make_requires_a_choice(nats: Nats, run: Any) -> None:
+    denied = {"deny_purge": True, "deny_delete": True}
+    create_stream(nats, **denied)
+    run()
+    edit(nats, max_msgs=2, **denied)
+    edit(nats, **denied)
+    assert "although deny_purge and deny_delete are set" in run(code=7)
+    assert "0 lost" in run("--acked", "resend")
+    assert "0 resent" in run()
+    assert nats.call(lambda js: js.stream_info("mpq")).state.messages == 5
+
+
+@pytest.mark.parametrize("limit", ["max_bytes", "max_msg_size"])
+def test_a_limit_that_no_item_fits_is_refused(
+    nats: Nats, q: mpqueue.Queue, run: Any, limit: str
+) -> None:
+    create_stream(nats, discard="new", **{limit: 500})
+    assert f"{limit} is 500" in run("--allow-weak", code=7)
+    assert len(q) == 5
+
+
+@pytest.mark.usefixtures("clustered")
+def test_only_the_applicable_remedy_is_shown(nats: Nats, run: Any) -> None:
+    create_stream(nats, max_msgs=100)
+    assert "; remove the limit while all replicas are running, or pass" in run(code=7)
