@@ -132,7 +132,8 @@ def find_weakness(
         return (
             f"the replicated stream {stream} has {limits[0]}, and in NATS {version[0]}.{version[1]}"
             " a replica can omit confirmed messages if it is down when a limit changes; upgrade to "
-            "2.15 or later, or remove the limit while all replicas are running"
+            "2.15 or later or remove the limit while all replicas are running, and then restart "
+            "any replica that missed a change with an empty disk"
         )
     return None
 

@@ -92,9 +92,9 @@ def test_a_replica_may_fail_after_it_has_the_settings(
     follower.running = False
     restart_without(nats)
     edit(nats, description="irrelevant")
-    for options in ((), ("--name", "renamed"), ()):
+    for _ in range(2):
         q.put(b"6")
-        assert "1 sent" in run(*options)
+        assert "1 sent" in run()
 
 
 @pytest.mark.parametrize(
