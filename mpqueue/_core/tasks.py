@@ -278,7 +278,7 @@ class Tasks(FastTasks):
             if self._deferred_calls and item.seq in self._latest:
                 # Raise instead of delivering the item again. As long as the acks stay deferred,
                 # finished items would otherwise expire and be redelivered over and over.
-                item._unreserve()
+                item.release()
                 problem = f"the lease of item {item.seq} expired while acks were deferred"
                 raise UnfinishedTasks(self._explain(problem))
             # Increment the count first. While it is nonzero, a signal handler that calls get() or

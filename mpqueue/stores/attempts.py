@@ -63,13 +63,12 @@ def exhausted(queue: stores.StoreQueue[Any], count: int) -> bool:
 
 
 def failed_repeatedly(queue: stores.StoreQueue[Any], count: int) -> bool:
-    """Return whether an item with `count` failed attempts must let other items go first."""
-    return count >= 2 and may_reorder(queue)
+    """Return whether an item with `count` failed attempts must let other items go first.
 
-
-def may_reorder(queue: stores.StoreQueue[Any]) -> bool:
-    """Return False for a dead-letter queue, or if the last backoff delay is 0 or absent."""
-    return queue._prefix == ITEMS and any(queue.backoff[-1:])
+    This applies from the second failure on, unless the last backoff delay is 0 or absent. It never
+    applies in the dead-letter queue.
+    """
+    return count >= 2 and queue._prefix == ITEMS and any(queue.backoff[-1:])
 
 
 def backoff(queue: stores.StoreQueue[Any], attempts: int) -> float:

@@ -333,7 +333,6 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             if item.attempts > 1:
                 self._unstored_due[item.seq] = 0
             queue._counters["delivered_items"] += 1
-            delivery.number = queue._counters["delivered_items"]
             queue._counters["redelivered_items"] += item.attempts > 1
         return item
 

@@ -184,26 +184,13 @@ class InFlight(Generic[T]):
     def _rank_retry(self, seq: int) -> None:
         """Order an item after the other ready items if it has failed repeatedly.
 
-        Call this when the item's delay or lease has just ended. The caller holds the lock.
+        Call this just before a failed or delayed item becomes ready. The caller holds the lock.
         """
         queue, count = self.queue, self.queue._counts.get(seq, 0)
-        repeated = attempts.failed_repeatedly(queue, count) or self._returned.keeps_returning(seq)
         # Do not move back an item that has no attempts left. It should be dead-lettered, or retried
         # alone, without waiting for the other items.
-        if repeated and not attempts.exhausted(queue, count):
+        if attempts.failed_repeatedly(queue, count) and not attempts.exhausted(queue, count):
             self._returned.rank_retry(seq)
-
-    def _note_return(self, seq: int, delay: float) -> float:
-        """Apply I4 of ready.py to an item in flight, and return its delay. The lock is held."""
-        queue = self.queue
-        if not attempts.may_reorder(queue):
-            return delay
-        newest = queue._counters["delivered_items"]
-        pause = self._returned.note_return(seq, self._in_flight[seq].number, newest)
-        if self._returned.keeps_returning(seq):
-            self._let_others_go_first()
-            self._rank_retry(seq)
-        return delay or pause
 
     def _postpone(self, seq: int, delay: float) -> None:
         """Make an item in flight ready after `delay` seconds. The caller holds the lock."""

@@ -28,7 +28,6 @@ class Delivery:
     """The state of one delivery of an item."""
 
     size: int = 0
-    number: int = 0  # The position among all deliveries of the queue.
     attempts: int = 0  # The number of deliveries, including this one.
     due: float = 0.0  # The monotonic time at which the lease expires, or 0 without a lease.
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
@@ -182,7 +181,7 @@ class StoreItem(Generic[T]):
         self._consumer.ack(self, durable)
 
     def nack(self, delay: float | None = None, *, reason: str | None = None) -> None:
-        """Return the item to its position in the queue for redelivery.
+        """Return the item to the queue after a failed attempt.
 
         Args:
             delay: Seconds before the redelivery. None uses the queue's `backoff` option. A delay is
@@ -224,6 +223,9 @@ class StoreItem(Generic[T]):
     def release(self, delay: float = 0, /) -> None:
         """Return the item to the queue without counting a delivery attempt.
 
+        This undoes the reservation. The item keeps its position, so it is delivered again before
+        newer items. To let other items go first, pass a delay. After a failure, use `nack()`.
+
         Args:
             delay: Seconds before the item can be delivered again.
 
@@ -249,8 +251,7 @@ class StoreItem(Generic[T]):
     def _unreserve(self) -> None:
         """Undo the delivery. Do nothing if the item is no longer in flight."""
         with contextlib.suppress(StaleItem, Closed):
-            self._rejected = True
-            self._consumer._nack(self, 0, None, counted=False, keep_order=True)
+            self.release()
         self._settled = True
 
     def __enter__(self) -> Self:

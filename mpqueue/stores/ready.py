@@ -10,8 +10,6 @@ I2  Without `max_attempts`, all unread items go before an item that has repeated
     when the consumer crashed.
 I3  Repeated failures do not starve each other. Retries are delivered in the order in which they
     became due. Among items that crashed the consumer, the one with the fewest attempts is first.
-I4  An item that the application keeps returning while no item is resolved is ranked like a repeated
-    failure, and eventually delayed. native/ack/fairness.c defines returns and rounds.
 """
 
 from __future__ import annotations
@@ -20,8 +18,6 @@ import bisect
 from collections.abc import Callable, Iterable, Iterator
 
 OTHERS_PER_FAILURE = 1000
-_RETURNS_MAX = 3
-_SPIN_ROUNDS = 16
 _FIRST_CRASHED_RANK = 1 << 64  # Higher than any due time.
 _FIRST_RETRY_RANK = 2 << 64
 
@@ -41,9 +37,6 @@ class ReadyItems:
         self._next_retry_rank = _FIRST_RETRY_RANK
         self._pass_end = 0  # The current drain() omits items with this rank or a higher one.
         self._others_end = 0  # Unread items below this seq go before repeated failures (I1).
-        self._returns: dict[int, int] = {}  # The consecutive returns of each seq (I4).
-        self._rounds = self._last_seq = 0
-        self._round_start = 0  # The number of the newest delivery when the current round began.
 
     def __len__(self) -> int:
         return len(self._sorted)
@@ -91,26 +84,6 @@ class ReadyItems:
     def clear_rank(self, seq: int) -> None:
         """Forget the rank of an item that has been delivered or deleted."""
         self._ranks.pop(seq, None)
-
-    def forget(self, seq: int) -> None:
-        """Forget a deleted item, and record that the consumer has made progress."""
-        self.clear_rank(seq)
-        self._returns.pop(seq, None)
-        self._rounds = 0
-
-    def note_return(self, seq: int, number: int, newest: int) -> float:
-        """Count the return of delivery `number` of `newest`, and return its delay in seconds."""
-        if not self._rounds or (seq <= self._last_seq and number > self._round_start):
-            self._rounds += 1
-            self._round_start = newest
-        self._last_seq = seq
-        self._returns[seq] = min(self._returns.get(seq, 0) + 1, self._rounds)
-        spinning = self.keeps_returning(seq) and self._rounds >= _SPIN_ROUNDS
-        return min(self._rounds / 1000, 1.0) if spinning else 0.0
-
-    def keeps_returning(self, seq: int) -> bool:
-        """Return whether an item must let other items go first because of I4."""
-        return self._returns.get(seq, 0) >= _RETURNS_MAX
 
     def let_others_go_first(self, end: int) -> None:
         """Deliver the unread items below the seq `end` before items that failed repeatedly."""

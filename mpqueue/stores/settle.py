@@ -145,7 +145,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 self._failures.pop(seq, None)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
-                self._returned.forget(seq)
+                self._returned.clear_rank(seq)
             queue._wants_space = False
             queue._space.notify_all()
             if queue._sealed or queue._is_shutdown or self._isolation.until:
@@ -154,7 +154,7 @@ class SettleMixin(InFlight[T], Generic[T]):
     def nack(
         self, item: StoreItem[T], delay: float | None = None, *, reason: str | None = None
     ) -> None:
-        """Return an item to its position in the queue for redelivery.
+        """Return an item to the queue after a failed attempt.
 
         Args:
             item: An item in flight.
@@ -174,12 +174,7 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     @defer_signals()
     def _nack(
-        self,
-        item: StoreItem[T],
-        delay: float | None,
-        reason: str | None,
-        counted: bool,
-        keep_order: bool = False,
+        self, item: StoreItem[T], delay: float | None, reason: str | None, counted: bool
     ) -> None:
         queue = self.queue
         explicit = delay is not None
@@ -214,10 +209,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             if delay:
                 self._unstored_due.pop(item.seq, None)
-            if not (
-                keep_order or (counted and (delay or attempts.exhausted(queue, item.attempts)))
-            ):
-                delay = self._note_return(item.seq, delay)
+            elif counted:
+                self._rank_retry(item.seq)
             self._postpone(item.seq, delay)
         item._settled = True
         if counted:

@@ -30,7 +30,7 @@ from mpqueue.cli.support import (
     stdout_pipe,
 )
 from mpqueue.codecs.registry import require_key
-from mpqueue.exceptions import CodecError, Corrupt, Sealed, StaleItem
+from mpqueue.exceptions import CodecError, Corrupt, MpqueueError, Sealed, StaleItem
 
 EXAMPLES = """
 # Wait up to ten seconds for one item.
@@ -295,7 +295,9 @@ class _ItemWriter:
 def _release(items: list[mpqueue.Item]) -> None:
     """Return the unacked items to the queue, without counting an attempt toward max_attempts."""
     for item in items:
-        item._unreserve()
+        with contextlib.suppress(MpqueueError):  # Do not mask the original error.
+            if not item.settled:
+                item.release()
 
 
 def _wait_for_items(

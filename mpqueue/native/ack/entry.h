@@ -30,7 +30,6 @@ struct mpq_entry {
     bool marked : 1; /* The frame has a mark, which must be kept up to date. */
     bool copied : 1; /* The frame is a copy of a delayed item, as made by compaction. */
     bool held : 1; /* The entry has left the ack window. A held entry is always marked. */
-    uint8_t returns : 2; /* consecutive returns without progress; see fairness.c */
 };
 _Static_assert(sizeof(struct mpq_entry) == 32, "an entry and its heap node take 48 bytes");
 

@@ -6,17 +6,11 @@
  * the consumer is never nacked, so it gets no backoff at all.
  *
  * To prevent this, an item that has failed at least twice (a repeated failure) is placed behind the
- * other ready items: its rank in consumer->ready is higher than any seq. It gets that rank when its
- * delay or lease ends, or when a new consumer finds it. It keeps its normal rank in three cases:
+ * other ready items: its rank in consumer->ready is higher than any seq. It gets that rank when it
+ * becomes ready again, or when a new consumer finds it. It keeps its normal rank in three cases:
  * - It has reached max_attempts.
- * - It was nacked without a delay, unless the next paragraph applies.
+ * - It has no delay, and was released, rewound, or nacked by a supervisor or an earlier consumer.
  * - It was in flight during a crash, and max_attempts is set.
- *
- * A return is a release, or a nack without a delay, that the application requests. Returned items
- * keep their order while the consumer makes progress, that is, while it resolves other items. An
- * item that is returned RETURNS_MAX times without progress is ranked like a repeated failure. A
- * round is one pass of the application over the items that it returns. From SPIN_ROUNDS rounds
- * without progress on, such an item is also delayed, so that the application does not spin.
  *
  * I1. Each time that an item fails for the second or a later time, up to OTHERS_PER_FAILURE unread
  *     items are delivered before any repeated failure is retried. This also holds if the consumer
@@ -41,22 +35,14 @@
  * bits are copied from the item's seq. These constants are the number of copied bits. */
 #define CRASHED_SEQ_BITS 46
 #define OVERDUE_SEQ_BITS MPQ_MARK_DUE_SHIFT
-#define RETURNS_MAX 3u
-#define SPIN_ROUNDS 16u
-#define SPIN_DELAY_MAX_MS 1000u
-
-static bool may_reorder(const struct mpq_consumer *consumer)
-{
-    const struct mpq_control *control = consumer->queue->control;
-    if (consumer->ordered)
-        return false;
-    const uint64_t steps = mpq_min64(mpq_load(control->backoff_count), MPQ_BACKOFF_MAX);
-    return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
-}
 
 static bool failed_repeatedly(const struct mpq_consumer *consumer, uint16_t attempts)
 {
-    return MPQ_UNLIKELY(attempts >= 2) && may_reorder(consumer);
+    const struct mpq_control *control = consumer->queue->control;
+    if (MPQ_LIKELY(attempts < 2) || consumer->ordered)
+        return false;
+    const uint64_t steps = mpq_min64(mpq_load(control->backoff_count), MPQ_BACKOFF_MAX);
+    return steps != 0 && mpq_load(control->backoff_ns[steps - 1]) != 0;
 }
 
 static void let_others_go_first(struct mpq_consumer *consumer, uint64_t end)
@@ -97,33 +83,10 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
     /* An item that has reached max_attempts keeps its normal rank, so that it is dead-lettered or
      * isolated without first waiting behind other items. */
-    if ((entry->attempts < 2 && entry->returns < RETURNS_MAX) || !may_reorder(consumer) ||
+    if (!failed_repeatedly(consumer, entry->attempts) ||
         mpq_attempts_exhausted(consumer, entry->attempts))
         return 0;
     return MPQ_RANK_RETRY | consumer->fairness.retries++;
-}
-
-bool mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                              uint64_t *delay_ns)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_fairness *fairness = &consumer->fairness;
-    if (fairness->resolved != consumer->record.totals.resolved_items)
-        fairness->rounds = 0;
-    if (fairness->rounds == 0 ||
-        (entry->seq <= fairness->last_seq && (int32_t)(entry->token - fairness->round_token) > 0)) {
-        fairness->rounds++;
-        fairness->round_token = consumer->next_token;
-    }
-    fairness->resolved = consumer->record.totals.resolved_items;
-    fairness->last_seq = entry->seq;
-    entry->returns = mpq_min64(mpq_min64(entry->returns + 1u, fairness->rounds), RETURNS_MAX) & 3;
-    if (entry->returns < RETURNS_MAX || !may_reorder(consumer))
-        return false;
-    let_others_go_first(consumer, consumer->read_seq + OTHERS_PER_FAILURE);
-    if (*delay_ns == 0 && fairness->rounds >= SPIN_ROUNDS)
-        *delay_ns = mpq_min64(fairness->rounds, SPIN_DELAY_MAX_MS) * MPQ_MS;
-    return true;
 }
 
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry)

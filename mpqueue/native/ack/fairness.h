@@ -26,11 +26,6 @@ uint64_t mpq_fairness_retry(struct mpq_consumer *consumer, const struct mpq_entr
 /* If the item is ready, gives it the rank from mpq_fairness_retry(). */
 void mpq_fairness_move_back(struct mpq_consumer *consumer, struct mpq_entry *entry);
 
-/* Called before the application returns an item in flight. Returns true if the item must let other
- * items go first. In that case, a *delay_ns of 0 may be increased. */
-bool mpq_fairness_note_return(struct mpq_consumer *consumer, struct mpq_entry *entry,
-                              uint64_t *delay_ns);
-
 /* Called after a failed attempt. If the item has now failed at least twice, arranges for a limited
  * number of unread items to be delivered before any repeated failure is retried. */
 void mpq_fairness_note_failure(struct mpq_consumer *consumer, const struct mpq_entry *entry);

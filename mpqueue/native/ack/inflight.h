@@ -63,9 +63,6 @@ struct mpq_fairness { /* see fairness.c */
     /* The first rank that no retry had when the latest drain() began. That drain() delivers only
      * lower ranks, so it does not return retries that became ready after it began. */
     uint64_t pass_end;
-    uint64_t rounds; /* the rounds of returns since the last progress */
-    uint64_t resolved, last_seq; /* resolved_items at the latest return, and the returned seq */
-    uint32_t round_token; /* the newest token when the current round began */
 };
 
 struct mpq_consumer {

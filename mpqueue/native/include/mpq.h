@@ -556,8 +556,7 @@ MPQ_CHECKED mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uin
 /* Nacks an item and delays its redelivery by `ns` nanoseconds. The item keeps its seq and needs no
  * additional space. The delay is as durable as an ack. If `count_attempt` is false, the delivery
  * does not count as an attempt. If `count_attempt` is true and the item has reached max_attempts,
- * the item is not delayed. An item that keeps being returned in this way lets other items go first
- * (see ack/fairness.c). The call blocks only if `ns` is not 0 and the policy is `sync`. */
+ * the item is not delayed. The call blocks only under the durability policy `sync`. */
 MPQ_CHECKED mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         bool count_attempt, uint64_t ns, struct mpq_error *error);
 /* Why a delivery ended without an ack. */

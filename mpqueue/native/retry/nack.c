@@ -127,18 +127,15 @@ bool mpq_separate(struct mpq_consumer *consumer, struct mpq_entry *entry)
     return true;
 }
 
-/* `is_return` is true for a return as defined in ack/fairness.c. */
 static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
-                       enum mpq_nack_cause cause, uint64_t delay_ns, bool is_return,
-                       struct mpq_error *error)
+                       enum mpq_nack_cause cause, uint64_t delay_ns, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
-        uint64_t ns = delay_ns;
-        const bool yields = is_return && mpq_fairness_note_return(consumer, entry, &ns);
-        status = nack_entry(consumer, entry, cause, ns, error);
-        if (yields)
+        status = nack_entry(consumer, entry, cause, delay_ns, error);
+        /* A supervisor applies its own backoff to failed attempts. */
+        if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
             mpq_fairness_move_back(consumer, entry);
         finish(consumer);
     } else {
@@ -151,29 +148,27 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 mpq_status mpq_nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                     struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, false, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_ITEM, 0, error);
 }
 
 mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                          struct mpq_error *error)
 {
-    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, false, error);
+    return nack(consumer, seq, token, MPQ_CAUSE_NONE, 0, error);
 }
 
 mpq_status mpq_abandon(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                        enum mpq_nack_cause cause, struct mpq_error *error)
 {
-    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, false, error);
+    return nack(consumer, seq, token, cause, cause != MPQ_CAUSE_NONE ? BACKOFF : 0, error);
 }
 
 mpq_status mpq_nack_delayed(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                             bool count_attempt, uint64_t delay_ns, struct mpq_error *error)
 {
-    /* A supervisor applies its own backoff and limit to failed attempts. */
-    const bool is_return = !count_attempt || (delay_ns == 0 && !consumer->supervised);
     const mpq_status status =
         nack(consumer, seq, token, count_attempt ? MPQ_CAUSE_ITEM : MPQ_CAUSE_NONE,
-             mpq_min64(delay_ns, BACKOFF - 1), is_return, error);
+             mpq_min64(delay_ns, BACKOFF - 1), error);
     /* The nack has succeeded even if the sync fails. At worst, the item is delivered early after a
      * power cut. The next ack reports the sync error. */
     if (status == MPQ_OK && delay_ns != 0 && mpq_ack_needs_sync(consumer)) {

@@ -76,7 +76,7 @@ def test_each_item_is_delivered_once(open_queue: OpenQueue, method: str, codec: 
 
 def test_items_are_created_and_freed_in_parallel(open_queue: OpenQueue) -> None:
     """All Items share a free list, and those of one handle share a list and a reference count."""
-    queue = open_queue(durability="none", backoff=(0,))
+    queue = open_queue(durability="none")
     queue.put_many([b"x"] * THREADS)
     consumer = queue.consumer()
 

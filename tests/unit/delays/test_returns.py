@@ -1,8 +1,7 @@
-"""Items that the application keeps returning neither starve other items nor cause a busy loop."""
+"""A released item keeps its position, and one that is nacked repeatedly lets others go first."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -11,12 +10,6 @@ import pytest
 
 from conftest import OpenQueue
 from mpqueue.stores import MemoryStore, StoreQueue
-
-RETURNS = {
-    "release": lambda item: item.release(),
-    "nack": lambda item: item.nack(0),
-    "short delay": lambda item: item.release(1e-9),
-}
 
 
 @pytest.fixture(params=["file", "store"])
@@ -31,31 +24,38 @@ def consume(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[A
         yield start
 
 
-@pytest.mark.parametrize("how", RETURNS)
+@pytest.mark.parametrize("how", ["nack", "release"])
 @pytest.mark.parametrize("batch", [1, 3])
 def test_other_items_are_delivered(consume: Any, how: str, batch: int) -> None:
     consumer, done = consume(8), []
     for _ in range(20):
         for item in consumer.reserve_many(batch) if len(done) < 4 else ():
             if item.seq in (1, 2, 3, 6):
-                RETURNS[how](item)
+                item.nack(0) if how == "nack" else item.release(3600)
             else:
                 item.ack()
                 done.append(item.seq)
     assert (done, len(consumer.queue)) == ([4, 5, 7, 8], 4)
 
 
-@pytest.mark.parametrize("how", ["release", "nack"])
-def test_a_loop_does_not_spin(consume: Any, how: str) -> None:
-    consumer = consume(1)
-    for _ in range(15):
-        RETURNS[how](consumer.reserve(0))
-    began = time.monotonic()
-    for _ in range(4):
-        RETURNS[how](consumer.reserve())
-    with consumer.reserve() as item:
-        assert time.monotonic() - began >= 4 * 0.016
-        assert item.attempts == (1 if how == "release" else 20)
+def test_short_batches_can_be_released_until_one_is_full(consume: Any) -> None:
+    consumer = consume(0)
+    for size in range(1, 11):
+        consumer.queue.put(b"job")
+        for _ in range(20):
+            batch = consumer.reserve_many(10, timeout=0)
+            assert [item.seq for item in batch] == list(range(1, size + 1))
+            for item in batch:
+                item.release()
+
+
+def test_releases_during_an_outage_preserve_order(consume: Any) -> None:
+    consumer = consume(10)
+    for _ in range(8):
+        consumer.reserve(0).release()
+    for seq in range(1, 11):
+        with consumer.reserve(0) as item:
+            assert (item.seq, item.attempts) == (seq, 1)
 
 
 def test_releasing_the_rest_of_each_batch_preserves_order(consume: Any) -> None:
@@ -76,4 +76,4 @@ def test_strict_order_is_preserved(consume: Any, how: str) -> None:
             assert item.seq == 1
             if how == "shutdown":
                 raise KeyboardInterrupt
-            item.release()
+            item.nack(0)

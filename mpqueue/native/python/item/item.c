@@ -199,7 +199,7 @@ static mpq_status unreserve(struct item_object *self, uint64_t delay_ns, struct 
         return status;
     struct mpq_consumer *consumer = self->role->consumer;
     if (delay_ns == 0)
-        return mpq_nack_delayed(consumer, self->seq, self->token, false, 0, error);
+        return mpq_unreserve(consumer, self->seq, self->token, error);
     PyThreadState *thread = PyEval_SaveThread();
     status = mpq_nack_delayed(consumer, self->seq, self->token, false, delay_ns, error);
     PyEval_RestoreThread(thread);
@@ -226,8 +226,7 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
- * Unlike release(), it ignores errors from the core and does not mark the item as rejected.
- * Without an argument, it always preserves the order of delivery. */
+ * Unlike release(), it ignores errors from the core and does not mark the item as rejected. */
 static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
 {
     struct item_object *self = (struct item_object *)object;
@@ -235,9 +234,7 @@ static PyObject *item_method_unreserve(PyObject *object, PyObject *args)
     uint64_t delay_ns;
     if (!PyArg_ParseTuple(args, "|O:_unreserve", &delay) || delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
-    if (!delay)
-        item_unreserve(self);
-    else if (!self->settled)
+    if (!self->settled)
         (void)!unreserve(self, delay_ns, NULL);
     self->settled = 1;
     Py_RETURN_NONE;
@@ -260,7 +257,8 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     if (LIKELY(item_in_flight(self))) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
-        item_unreserve(self);
+        (void)!unreserve(self, 0, NULL);
+        self->settled = 1;
         return NULL;
     }
     struct mpq_error error = {.pid = -1};
@@ -579,7 +577,8 @@ static PyMethodDef item_methods[] = {
      "`max_attempts` is dead-lettered instead of being delivered again.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again. None uses the queue's\n"
-     "        `backoff` option, which by default delays every retry after the first.\n"
+     "        `backoff` option, which by default delays every retry after the first. Even with 0,\n"
+     "        an item that has failed twice lets others go first, unless `backoff` is `(0,)`.\n"
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"
@@ -626,8 +625,8 @@ static PyMethodDef item_methods[] = {
      "release($self, delay=0, /)\n"
      "--\n\n"
      "Return the item to the queue without counting a delivery attempt.\n\n"
-     "Use this for an item that you reserved but did not start to process. It keeps its\n"
-     "position, unless it is released repeatedly while no item is acked.\n\n"
+     "This undoes the reservation. The item keeps its position, so it is delivered again before\n"
+     "newer items. To let other items go first, pass a delay. After a failure, use `nack()`.\n\n"
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"

@@ -101,7 +101,7 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
         if (delay_ns == DELAY_FROM_BACKOFF)
             delay_ns = mpq_backoff(item->role->handle->queue, item->attempts);
         if (LIKELY(delay_ns == 0)) {
-            status = mpq_nack_delayed(consumer, item->seq, item->token, true, 0, &error);
+            status = mpq_nack(consumer, item->seq, item->token, &error);
         } else {
             PyThreadState *thread = PyEval_SaveThread();
             status = mpq_nack_delayed(consumer, item->seq, item->token, true, delay_ns, &error);
