@@ -150,7 +150,7 @@ class Inbox:
         Raises:
             TransactionError: The connection is already in a transaction, the item is already
                 settled, or the block settled the item or ended the transaction. A nack or dead
-                letter rolls the transaction back, but after an expired lease it is committed.
+                letter rolls the transaction back, but after a redelivery it is committed.
                 After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery. This error is also raised, after a rollback, if
                 the block caught the KeyboardInterrupt of Ctrl-C.

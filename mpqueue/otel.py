@@ -255,7 +255,7 @@ class Traced:
             durable: Whether to flush the ack to disk before returning.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
             ConsumerGone: The consumer is closed or belongs to the parent process.
             FlushFailed: The ack could not be written to disk.
         """
@@ -268,21 +268,15 @@ class Traced:
             item: A reserved item.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
         """
         self._settle("nack", item, item.nack)
 
     def _exit_item(self, item: mpqueue.Item, error: BaseException | None) -> None:
         """Settle the item at the end of a `process` block, unless it is already settled."""
-        # Reading `item.settled` would rule out an ack after the lease has expired.
-        if item._acked or item._rejected:
-            return
-        raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
-        try:
+        if not item.settled:
+            raised = (type(error), error, error.__traceback__) if error is not None else (None,) * 3
             self._settle("ack" if error is None else "nack", item, lambda: item.__exit__(*raised))
-        except mpqueue.StaleItem as stale:
-            if isinstance(stale, mpqueue.Closed):
-                raise
 
     def _settle(self, name: str, item: mpqueue.Item, operation: Callable[[], object]) -> None:
         with self._call(name, "settle", trace.SpanKind.CLIENT) as (span, _):

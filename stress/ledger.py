@@ -18,7 +18,7 @@ Readers ignore a truncated line.
                      f <ns> <seq> <delay ns>       that call returned; the delay is at most this
                      t <ns> <seq>                  about to be acked
                      k <ns> <seq>                  the item's ack returned
-                     e <ns> <seq>                  its ack was refused: the lease had expired
+                     e <ns> <seq>                  its ack was refused: the delivery was stale
     boots            b <ns>                        all processes were dead, the boot id changed
 
 Times are CLOCK_MONOTONIC in nanoseconds, which all processes share.

@@ -49,7 +49,7 @@ class Stats:
         items_redelivered: Counter of deliveries of items that had been delivered before.
         items_acked: Counter of acked items.
         items_nacked: Counter of items that were nacked or released.
-        leases_expired: Counter of deliveries that ended because their lease expired.
+        leases_expired: Counter of deliveries whose lease expired.
         dead_items: Counter of items moved to the dead-letter queue. They also count as acked. Use
             `len(q.dead)` for the current number of dead letters.
         items_moved: Counter of items copied to the end of the queue by requeue() or by compaction.

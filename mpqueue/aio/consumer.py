@@ -315,7 +315,7 @@ class AsyncConsumer(Generic[T]):
             durable: Return only after the ack is on disk.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
         """
         self._threads.check_process()
         if durable or self._acks_wait:
@@ -358,7 +358,7 @@ class AsyncConsumer(Generic[T]):
             reason: A description of the failure, kept if the item becomes a dead letter.
 
         Raises:
-            StaleItem: The reservation has ended, for example because its lease expired.
+            StaleItem: The reservation has ended, for example because the item was redelivered.
         """
         item._rejected = True
         return self._nack(item, delay, reason)

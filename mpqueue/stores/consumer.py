@@ -458,6 +458,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             start, end = self._read_seq, min(seq, self._end_seq())
             with self._lock:
                 read = sorted(e for e in (*self._returned, *queue._delays) if e < min(start, end))
+                for each in read:
+                    self._expired.pop(each, None)
             stored = (each for each, _ in entries.scan(queue.store, queue._prefix, start))
             seqs = chain(read, takewhile(lambda each: each < end, stored))
             while batch := list(islice(seqs, _DISCARD_BATCH)):

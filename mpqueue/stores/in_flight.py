@@ -14,6 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any, Generic, NoReturn
 
 from typing_extensions import TypeVar
@@ -49,7 +50,7 @@ class InFlight(Generic[T]):
         self._raised_blocks = 0  # The number of `with item:` blocks that ended with an exception.
         self._returned = ReadyItems()
         self._in_flight: dict[int, Delivery] = {}
-        # The expired deliveries that accept a late ack. native/retry/lease.c states the rule.
+        # The expired deliveries that are still valid. native/retry/lease.c states the rule.
         self._expired: dict[int, Delivery] = {}
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
@@ -69,7 +70,7 @@ class InFlight(Generic[T]):
         self._unstored_due: dict[int, int] = {}
         self._state_lock: Any = queue._state_lock
         self._guard = queue._guard
-        self._reserve_lock = threading.RLock()
+        self._reserve_lock: Any = threading.RLock()
 
     @property
     def _lock(self) -> Any:
@@ -91,7 +92,7 @@ class InFlight(Generic[T]):
         self.queue._check()
         while self._dropped:
             seq, delivery = self._dropped.popleft()
-            if delivery is not None and self._in_flight.get(seq) is delivery:
+            if delivery is not None and self._resume(seq, delivery, wait=False):
                 if not delivery.started:
                     self._refund(seq)
                     self._return(seq)
@@ -107,7 +108,7 @@ class InFlight(Generic[T]):
                 self._expire(seq, delivery)
 
     def _expire(self, seq: int, delivery: Delivery) -> None:
-        """End a delivery whose lease has expired. The caller holds the lock.
+        """Schedule a redelivery after a lease has expired. The caller holds the lock.
 
         If several leases expire together, one slow item may have kept the others waiting, so none
         of them is dead-lettered for this expiry without first being retried alone. From attempt
@@ -132,22 +133,33 @@ class InFlight(Generic[T]):
         self.queue._counters["expired_leases"] += 1
         self._expired[seq] = delivery
 
-    def _prepare_late_ack(self, item: StoreItem[T]) -> None:
-        """Put an expired delivery back in flight, or else lengthen the lease of its successor."""
-        seq, lease = item.seq, self.queue.lease_timeout
-        if (current := self._in_flight.get(seq)) is not None:
-            if lease and 0 < current.due < time.monotonic() + lease * current.attempts:
-                self._lease(seq, current, lease * current.attempts)
-        elif (late := self._expired.get(seq)) and late is item._delivery and not late.given_up:
+    def _resume(self, seq: int, delivery: Delivery | None, wait: bool = True) -> bool:
+        """Return whether a delivery is valid, and put it back in flight if it has expired.
+
+        If another thread is loading the item, release the lock until it is known whether that
+        thread redelivers the item or only peeks at it.
+        """
+        while seq in self._in_flight and self._expired.get(seq, False) is delivery:
+            if wait and not self._reserve_lock._is_owned():
+                self.queue._items.wait(0.001)
+            else:
+                del self._expired[seq]
+        if delivery is not None and self._expired.get(seq) is delivery:
             self._returned.remove([seq])
+            self._returned.clear_rank(seq)
             self.queue._delays.discard(seq)
             self._in_flight[seq] = self._expired.pop(seq)
+            self._lease(seq, delivery, self.queue.lease_timeout or 0)
+        return delivery is not None and self._in_flight.get(seq) is delivery
 
-    def _confirm(self, item: StoreItem[T]) -> bool:
-        """Return whether an item is in flight. If it is not, rule out a late ack."""
-        if not (held := self._has(item)) and item._delivery is not None:
-            item._delivery.given_up = True
-        return held
+    def _lengthen_lease(self, seq: int) -> None:
+        """Give the current delivery more time, because an earlier one has finished too late."""
+        current, lease = self._in_flight.get(seq), self.queue.lease_timeout
+        if current and lease and 0 < current.due < time.monotonic() + lease * current.attempts:
+            self._lease(seq, current, lease * current.attempts)
+
+    def _is_valid(self, item: StoreItem[T]) -> bool:
+        return self._has(item) or self._expired.get(item.seq, False) is item._delivery
 
     def _has(self, item: StoreItem[T]) -> bool:
         return item._delivery is not None and self._in_flight.get(item.seq) is item._delivery
@@ -161,7 +173,7 @@ class InFlight(Generic[T]):
             if self.closed or self.queue._closed:
                 return False
             self._check()
-            return self._confirm(item)
+            return self._is_valid(item)
 
     def _return(self, seq: int) -> None:
         """End an item's delivery, and make it ready unless it is delayed. The lock must be held."""
@@ -249,14 +261,14 @@ class InFlight(Generic[T]):
     def _require(self, item: StoreItem[T]) -> None:
         """Raise StaleItem unless the item is in flight. The caller holds the lock."""
         self._check()
-        if not self._confirm(item):
+        if not self._resume(item.seq, item._delivery):
             self._raise_stale(item)
 
     def _raise_stale(self, item: StoreItem[T]) -> NoReturn:
         raise StaleItem(
             f"{self.queue.path}: item {item.seq} is no longer in flight, because it was already "
-            "settled or its lease expired; this item was not changed. For slow jobs, increase "
-            "lease_timeout"
+            "settled, or was redelivered or moved after its lease expired; this item was not "
+            "changed. For slow jobs, increase lease_timeout"
         )
 
     def _lease(self, seq: int, delivery: Delivery, seconds: float) -> None:
@@ -271,8 +283,9 @@ class InFlight(Generic[T]):
         with self._lock:
             self._require(item)
             if self.queue.lease_timeout is not None:
+                if seconds == 0:  # The item is given up, so detach it from its delivery.
+                    self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
-                self._in_flight[item.seq].given_up = seconds == 0
 
     def _record_failure(self, seq: int, text: str | None) -> None:
         """Record a failure reason in memory, if there is one and `max_attempts` is set.

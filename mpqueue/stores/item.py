@@ -33,7 +33,6 @@ class Delivery:
     # Whether this delivery was acked. The flag is not in StoreItem, because ack_up_to() has no
     # access to the item objects.
     acked: bool = False
-    given_up: bool = False  # An ack after the lease has expired must fail.
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
@@ -142,7 +141,7 @@ class StoreItem(Generic[T]):
 
     @property
     def settled(self) -> bool:
-        """Whether this delivery has ended, for example by an ack, a nack or an expired lease.
+        """Whether this delivery has ended, for example by an ack, a nack or a redelivery.
 
         It is always true for an item that `peek` returned.
         """
@@ -212,7 +211,7 @@ class StoreItem(Generic[T]):
         """Make the lease expire `seconds` from now. This has no effect without `lease_timeout`.
 
         Args:
-            seconds: The new remaining time.
+            seconds: The new remaining time. 0 gives the item up, which ends this delivery.
 
         Raises:
             StaleItem: The reservation has ended.
@@ -320,7 +319,7 @@ class StoreItem(Generic[T]):
             return
         consumer = self._consumer
         try:
-            if consumer.closed or consumer.queue._closed or not consumer._has(self):
+            if consumer.closed or consumer.queue._closed or not consumer._is_valid(self):
                 return
         except ReferenceError:  # The interpreter is exiting and has already freed the queue.
             return

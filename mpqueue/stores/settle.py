@@ -62,8 +62,8 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self._check()
             for item in items:
-                if not self._has(item) and self._owns(item):
-                    self._prepare_late_ack(item)
+                if not self._resume(item.seq, item._delivery) and self._owns(item):
+                    self._lengthen_lease(item.seq)
             current = [item.seq for item in items if self._has(item)]
             self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
@@ -96,6 +96,9 @@ class SettleMixin(InFlight[T], Generic[T]):
                     f"{self.queue.path}: sequence number {seq} was not delivered yet; nothing was "
                     "acked"
                 )
+            for each, delivery in list(self._expired.items()):
+                if each < seq and delivery.received:
+                    self._resume(each, delivery)
             in_flight = self._in_flight.items()
             below = [each for each, delivery in in_flight if each < seq and delivery.received]
             self._begin_ack(below)
@@ -186,7 +189,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             ops.append((key_of(queue._prefix, item.seq), entries.pack(delayed)))
         with self._lock:
             self._check()
-            if not self._confirm(item):
+            if not self._resume(item.seq, item._delivery):
                 item._settled = True
                 self._raise_stale(item)
             self._record_failure(item.seq, reason)

@@ -170,7 +170,8 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
                         consumer->queue->path, (unsigned long long)seq);
     return mpq_fail(
         error, MPQ_STALE,
-        "%s: this delivery of item %llu is stale because the item was nacked or redelivered, or "
+        "%s: this delivery of item %llu is stale because the item was nacked, or was redelivered "
+        "or moved after "
         "its lease expired; this item was not changed. Use the newer delivery. For slow jobs, "
         "increase lease_timeout",
         consumer->queue->path, (unsigned long long)seq);
@@ -180,8 +181,7 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
  * the current delivery as much time as all attempts together. It would otherwise expire too. */
 static MPQ_NOINLINE void lengthen_lease(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
-    if (entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index == 0 ||
-        mpq_lease_is_expired(consumer, entry))
+    if (entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index == 0 || entry->token == 0)
         return;
     const uint64_t lease = mpq_load(consumer->queue->control->lease_timeout_ns);
     const uint64_t deadline =
@@ -206,9 +206,7 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
     /* Acks are idempotent. */
     if (entry->state == MPQ_ENTRY_RESOLVED)
         return MPQ_OK;
-    /* A ready or delayed entry has a token only if it accepts a late ack (see retry/lease.c). */
-    if (entry->state == MPQ_ENTRY_MOVING || entry->state == MPQ_ENTRY_LOST ||
-        (entry->state != MPQ_ENTRY_IN_FLIGHT && entry->token == 0))
+    if (!mpq_token_is_valid(entry, seq, token))
         return MPQ_STALE;
     mpq_resolve(consumer, seq, entry->extent, MPQ_RESOLVE_ACK);
     return MPQ_OK;
@@ -302,10 +300,13 @@ mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *
     }
     if (seq > consumer->acked_up_to)
         consumer->acked_up_to = seq;
-    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, true);
-         entry != NULL && entry->seq < seq; entry = mpq_entry_next(consumer, entry->seq + 1, true))
-        if (entry->state == MPQ_ENTRY_IN_FLIGHT && !entry->prefetched &&
-            !mpq_lease_is_expired(consumer, entry)) {
+    const bool active = consumer->expired_seq == 0;
+    if (seq > consumer->expired_seq)
+        consumer->expired_seq = 0;
+    for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
+         entry != NULL && entry->seq < seq;
+         entry = mpq_entry_next(consumer, entry->seq + 1, active))
+        if (mpq_token_is_valid(entry, entry->seq, entry->token) && !entry->prefetched) {
             mpq_resolve(consumer, entry->seq, entry->extent, MPQ_RESOLVE_ACK);
             ++*acked;
         }
@@ -322,8 +323,7 @@ bool mpq_ack_needs_sync(struct mpq_consumer *consumer)
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
-    const bool in_flight =
-        mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token);
+    const bool in_flight = mpq_token_is_valid(mpq_entry_of(consumer, seq), seq, token);
     mpq_consumer_unlock_if_local(consumer, locked);
     return in_flight;
 }

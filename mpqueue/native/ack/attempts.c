@@ -165,7 +165,7 @@ mpq_status mpq_count_attempt(struct mpq_consumer *consumer, uint64_t seq, uint64
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token) && entry->uncounted)
+    if (mpq_token_is_valid(entry, seq, token) && entry->uncounted)
         mpq_attempts_increment(consumer, entry);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

@@ -40,4 +40,12 @@ static inline bool mpq_entry_matches(const struct mpq_entry *entry, bool active)
     return entry->state != MPQ_ENTRY_RESOLVED && !(active && entry->state == MPQ_ENTRY_DELAYED);
 }
 
+/* Returns true if `token` identifies a delivery that can still be settled. If its lease has
+ * expired, the entry may be in the heap of ready or delayed items (see retry/lease.c). */
+static inline bool mpq_token_is_valid(const struct mpq_entry *entry, uint64_t seq, uint64_t token)
+{
+    return entry->seq == seq && entry->token == (uint32_t)token &&
+           (entry->heap_index == 0 ? entry->state == MPQ_ENTRY_IN_FLIGHT : entry->token != 0);
+}
+
 #endif

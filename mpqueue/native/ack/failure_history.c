@@ -123,7 +123,7 @@ mpq_status mpq_record_failure(struct mpq_consumer *consumer, uint64_t seq, uint6
                               const char *text, size_t length, struct mpq_error *error)
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    if (mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq, token))
+    if (mpq_token_is_valid(mpq_entry_of(consumer, seq), seq, token))
         mpq_failure_add(consumer, seq, text, length);
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

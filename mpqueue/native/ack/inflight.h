@@ -88,6 +88,7 @@ struct mpq_consumer {
     /* Set when several leases expire together, to the latest of their deadlines. The expiry of a
      * lease whose deadline is at most this value counts as a shared failure. See retry/lease.c. */
     uint64_t shared_expiry;
+    uint64_t expired_seq; /* No item above this seq has an expired delivery that is still valid. */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
     struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */

@@ -130,7 +130,7 @@ mpq_status mpq_item_reread(struct mpq_consumer *consumer, uint64_t seq, uint64_t
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+    if (mpq_token_is_valid(entry, seq, token)) {
         status = mpq_entry_read_item(consumer, entry, item, error);
         if (status == MPQ_CORRUPT)
             status = mpq_entry_record_loss(consumer, entry, error);

@@ -32,19 +32,6 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer)
     return deadline - mpq_min64(deadline, mpq_now(consumer));
 }
 
-bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            uint64_t seq, uint64_t token)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    if (entry->seq != seq || entry->token != (uint32_t)token)
-        return false;
-    if (entry->state == MPQ_ENTRY_IN_FLIGHT && !mpq_lease_is_expired(consumer, entry))
-        return true;
-    if (entry->state != MPQ_ENTRY_RESOLVED && entry->state != MPQ_ENTRY_MOVING)
-        entry->token = 0;
-    return false;
-}
-
 /* ---- the wall clock */
 
 /* Detects whether the wall clock was set. Returns the amount to add to wall_offset, or 0 if the

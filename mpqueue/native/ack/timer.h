@@ -29,19 +29,6 @@ uint64_t mpq_timers_next_timeout(const struct mpq_consumer *consumer);
  * forward, which can end its delay. */
 bool mpq_deadline_due(const struct mpq_consumer *consumer);
 
-/* Returns true if an in-flight item has a lease that has expired. */
-static inline bool mpq_lease_is_expired(const struct mpq_consumer *consumer,
-                                        const struct mpq_entry *entry)
-{
-    return MPQ_UNLIKELY(entry->heap_index != 0) &&
-           mpq_heap_rank(&consumer->leases, entry) <= mpq_now(consumer);
-}
-
-/* Returns true if `token` identifies the current delivery and its lease has not expired. If
- * the lease has expired, this also rules out a late ack (see retry/lease.c). */
-bool mpq_entry_is_in_flight(const struct mpq_consumer *consumer, struct mpq_entry *entry,
-                            uint64_t seq, uint64_t token);
-
 /* Converts the due time of a frame to a deadline. Returns 0 if the item is ready: it has no due
  * time, it is already due, or it is waiting for a retry and the consumer ignores retry delays
  * because of mpq_keep_order(). */

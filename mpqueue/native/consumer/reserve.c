@@ -33,6 +33,7 @@
 static void deliver(struct mpq_consumer *consumer, struct mpq_entry *entry, struct mpq_item *item)
 {
     struct mpq_control *control = consumer->queue->control;
+    consumer->next_token += consumer->next_token == UINT32_MAX; /* 0 is not valid with a lease. */
     entry->token = ++consumer->next_token;
     entry->state = MPQ_ENTRY_IN_FLIGHT;
     entry->prefetched = false;

@@ -539,9 +539,8 @@ MPQ_CHECKED mpq_status mpq_ack(struct mpq_consumer *consumer, uint64_t seq, uint
 MPQ_CHECKED mpq_status mpq_ack_many(struct mpq_consumer *consumer, const uint64_t *seqs,
                                     const uint64_t *tokens, uint32_t count, bool *stale,
                                     struct mpq_error *error);
-/* Acks the items in flight below `seq`, except those that are prefetched or whose lease has
- * expired, and sets *acked to their number. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items
- * delivered so far. */
+/* Acks the valid deliveries below `seq`, except those that are prefetched, and sets *acked to their
+ * number. Returns MPQ_OUT_OF_RANGE if `seq` is beyond the items delivered so far. */
 MPQ_CHECKED mpq_status mpq_ack_up_to(struct mpq_consumer *consumer, uint64_t seq, uint64_t *acked,
                                      struct mpq_error *error);
 /* Returns whether the durability policy requires mpq_consumer_sync after each ack. */
@@ -593,11 +592,11 @@ MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *n
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
 /* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns
- * MPQ_STALE if the delivery has ended or its lease has already expired. */
+ * MPQ_STALE if the delivery has ended. An `ns` of 0 ends the delivery. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise
- * ended, and its lease has not expired. The consumer must be open. */
+ * ended. Lease expiry alone does not end it. The consumer must be open. */
 bool mpq_is_in_flight(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Returns true if mpq_record_failure stores failure descriptions. If it does not, the caller can
  * avoid the cost of formatting one. */

@@ -116,6 +116,7 @@ static void gather(struct mpq_consumer *consumer, const struct mpq_held_segment 
         copies->limits[copies->count] = entry->confirmed ? 0 : mpq_attempts_limit(consumer);
         copies->deadlines[copies->count] = mpq_heap_rank(&consumer->delays, entry);
         copies->dues[copies->count++] = mpq_delay_due(consumer, entry);
+        entry->token = 0; /* An expired delivery stays stale even if the move fails. */
         mpq_delay_end(consumer, entry, MPQ_ENTRY_MOVING);
         mpq_count_moving(consumer, 1);
     }

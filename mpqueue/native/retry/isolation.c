@@ -116,8 +116,9 @@ static uint64_t time_to_next_turn(struct mpq_consumer *consumer)
 static bool long_job_in_flight(struct mpq_consumer *consumer)
 {
     const uint64_t seq = consumer->isolation.long_job_seq;
-    return seq != 0 && mpq_entry_is_in_flight(consumer, mpq_entry_of(consumer, seq), seq,
-                                              consumer->isolation.long_job_token);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    return entry->state == MPQ_ENTRY_IN_FLIGHT &&
+           mpq_token_is_valid(entry, seq, consumer->isolation.long_job_token);
 }
 
 /* Records the oldest delivery in flight as the long job (I5). At least one item must be in

@@ -1,10 +1,8 @@
 /* lease.c - Redeliver items that are not settled within lease_timeout.
  *
  * I1. Only in-flight items that the application has received have a lease.
- * I2. A delivery ends as soon as its lease expires, even before the item is made ready again. The
- *     entry keeps the token, so a late ack succeeds until the item is redelivered or moved. Any
- *     other use of the token clears it, because an application that has learned of the expiry may
- *     leave its `with` block without finishing the work.
+ * I2. Expiry makes the item ready or delayed, but the entry keeps its token. The delivery stays
+ *     valid until the item is redelivered, moved or rewound, and is never valid again after that.
  * I3. If several leases expire together, the application may have been stuck on one of the items
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
  *     single item is blamed (see isolation.c and nack.c). */
@@ -41,6 +39,23 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
         set_lease(consumer, entry, ns);
 }
 
+bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
+                         uint64_t token)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const bool valid = mpq_token_is_valid(entry, seq, token);
+    if (!valid || entry->state == MPQ_ENTRY_IN_FLIGHT)
+        return valid;
+    if (entry->state == MPQ_ENTRY_DELAYED)
+        mpq_delay_end(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
+    else
+        mpq_heap_remove(&consumer->ready, entry);
+    entry->state = MPQ_ENTRY_IN_FLIGHT;
+    mpq_count_in_flight(consumer, 1, entry->extent);
+    mpq_lease_begin(consumer, entry);
+    return true;
+}
+
 static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error *error)
 {
     static const char reason[] = "the lease expired";
@@ -60,6 +75,7 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (status != MPQ_OK)
             return status;
         entry->token = token;
+        consumer->expired_seq = mpq_max64(consumer->expired_seq, entry->seq);
         mpq_fairness_move_back(consumer, entry);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
     }
@@ -89,11 +105,11 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (!mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+    if (!mpq_delivery_resume(consumer, entry, seq, token)) {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->heap_index != 0) {
         set_lease(consumer, entry, ns);
-        if (ns == 0) /* The application is giving the item up, so allow no late ack. */
+        if (ns == 0) /* The application is giving the item up, so its `with` block must not ack. */
             entry->token = 0;
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
@@ -110,7 +126,7 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 {
     const bool locked = mpq_consumer_lock_if_local(consumer);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    const bool in_flight = locked && mpq_entry_is_in_flight(consumer, entry, seq, token);
+    const bool in_flight = locked && mpq_delivery_resume(consumer, entry, seq, token);
     if (in_flight && entry->prefetched != prefetched) {
         entry->prefetched = prefetched;
         if (!prefetched)

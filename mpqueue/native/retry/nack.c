@@ -17,6 +17,7 @@
 #include "ack/cursor.h"
 #include "ack/fairness.h"
 #include "ack/timer.h"
+#include "retry/lease.h"
 
 #define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
 #define SEPARATE_ATTEMPTS 3u
@@ -132,7 +133,7 @@ static mpq_status nack(struct mpq_consumer *consumer, uint64_t seq, uint64_t tok
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+    if (mpq_delivery_resume(consumer, entry, seq, token)) {
         status = nack_entry(consumer, entry, cause, delay_ns, error);
         /* A supervisor applies its own backoff to failed attempts. */
         if (cause == MPQ_CAUSE_ITEM && !consumer->supervised)
@@ -182,8 +183,8 @@ mpq_status mpq_rewind(struct mpq_consumer *consumer, uint64_t *items, uint64_t *
 {
     *items = *bytes = 0;
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
-    /* After an expiry, visit the delayed items too, to rule out their late acks. */
-    const bool active = mpq_load(consumer->queue->control->expired_leases) == 0;
+    /* After an expiry, visit the delayed items too, to end their expired deliveries. */
+    const bool active = consumer->expired_seq == 0;
     for (struct mpq_entry *entry = mpq_entry_next(consumer, 0, active);
          entry != NULL && status == MPQ_OK;
          entry = mpq_entry_next(consumer, entry->seq + 1, active))

@@ -130,7 +130,7 @@ mpq_status mpq_redrive_skip(struct mpq_consumer *consumer, uint64_t seq, uint64_
 {
     MPQ_CONSUMER_LOCK_OR_RETURN(consumer, guard, error);
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
-    if (mpq_entry_is_in_flight(consumer, entry, seq, token)) {
+    if (mpq_token_is_valid(entry, seq, token)) {
         mpq_attempts_refund(entry);
         mpq_entry_store(consumer, entry);
     } else {

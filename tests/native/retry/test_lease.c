@@ -44,7 +44,7 @@ static struct {
     enum { READY, IN_FLIGHT, DONE } state;
     struct mpq_item item;
     uint64_t due, ready_by, attempts;
-    bool may_ack; /* The latest delivery is in flight, or accepts a late ack. */
+    bool valid; /* The latest delivery can be settled, even if its lease has expired. */
 } model[ITEMS + 1];
 
 static void expire_leases(uint64_t *expired)
@@ -84,9 +84,9 @@ static void test_leases_expire_exactly_when_due(void)
                                             : random_below(&seed, 100) * UNIT;
         now &= ~(UNIT - 1); /* Align the clock so that rounding does not affect the model. */
         const uint32_t seq = 1 + (uint32_t)random_below(&seed, ITEMS);
-        const bool held = model[seq].state == IN_FLIGHT && model[seq].due > now;
+        const bool held = model[seq].valid;
         const mpq_status want = held ? MPQ_OK : MPQ_STALE;
-        late += model[seq].state == IN_FLIGHT && !held;
+        late += held && model[seq].due <= now;
         switch (model[seq].attempts == 0 ? 0 : random_below(&seed, 8)) {
         default: { /* reserve */
             uint32_t first = 1;
@@ -110,7 +110,7 @@ static void test_leases_expire_exactly_when_due(void)
             CHECK_EQ(item.attempts, ++model[first].attempts);
             mpq_segment_release(item.segment);
             model[first].item = item;
-            model[first].may_ack = true;
+            model[first].valid = true;
             model[first].state = IN_FLIGHT;
             model[first].due = (now + 10 * SECOND + UNIT - 1) & ~(UNIT - 1);
             break;
@@ -121,14 +121,16 @@ static void test_leases_expire_exactly_when_due(void)
             item = model[seq].item;
             expire_everywhere(consumer, &expired);
             CHECK_STATUS(mpq_ack(consumer, seq, item.token, &error),
-                         model[seq].may_ack ? MPQ_OK : MPQ_STALE, error);
-            if (model[seq].may_ack) {
+                         model[seq].valid ? MPQ_OK : MPQ_STALE, error);
+            if (model[seq].valid) {
                 model[seq].state = DONE;
+                model[seq].valid = false;
                 done++;
             }
             break;
         case 2:
-            model[seq].may_ack = false;
+            expire_everywhere(consumer, &expired);
+            model[seq].valid = false;
             item = model[seq].item;
             CHECK_STATUS(mpq_nack(consumer, seq, item.token, &error), want, error);
             if (held)
@@ -136,13 +138,16 @@ static void test_leases_expire_exactly_when_due(void)
             break;
         case 3:
         case 4: {
+            expire_everywhere(consumer, &expired);
             const uint64_t more = random_below(&seed, 20) * UNIT * 1000;
-            model[seq].may_ack = held && more != 0;
+            model[seq].valid = held && more != 0;
             item = model[seq].item;
             CHECK_EQ(mpq_is_in_flight(consumer, seq, item.token), held);
             CHECK_STATUS(mpq_lease_extend(consumer, seq, item.token, more, &error), want, error);
-            if (held)
+            if (held) {
+                model[seq].state = IN_FLIGHT;
                 model[seq].due = now + more;
+            }
             break;
         }
         case 5:
@@ -150,7 +155,7 @@ static void test_leases_expire_exactly_when_due(void)
                 uint64_t items, bytes, in_flight = 0;
                 expire_everywhere(consumer, &expired);
                 for (uint32_t i = 1; i <= ITEMS; i++) {
-                    model[i].may_ack = false;
+                    model[i].valid = false;
                     if (model[i].state == IN_FLIGHT) {
                         in_flight++;
                         model[i].state = READY;
@@ -251,6 +256,16 @@ static void test_a_slow_batch_does_not_contain_an_item_twice(void)
     end(queue);
 }
 
+static uint64_t count_expired(struct mpq_queue *queue, struct mpq_consumer *consumer)
+{
+    struct mpq_error error;
+    struct mpq_stats stats;
+    uint32_t found;
+    CHECK_STATUS(mpq_peek_many(consumer, NULL, 0, &found, &error), MPQ_OK, error);
+    mpq_stats_get(queue, &stats);
+    return stats.expired_leases;
+}
+
 static void test_a_refused_ack_lengthens_the_newer_lease(void)
 {
     struct mpq_queue *queue = start(SECOND);
@@ -262,9 +277,9 @@ static void test_a_refused_ack_lengthens_the_newer_lease(void)
     struct mpq_item second = reserve_ok(consumer);
     CHECK_STATUS(mpq_ack(consumer, first.seq, first.token, &error), MPQ_STALE, error);
     now += 2 * SECOND - 1;
-    CHECK(mpq_is_in_flight(consumer, second.seq, second.token));
+    CHECK_EQ(count_expired(queue, consumer), 1);
     now += 1;
-    CHECK(!mpq_is_in_flight(consumer, second.seq, second.token));
+    CHECK_EQ(count_expired(queue, consumer), 2);
     mpq_segment_release(first.segment);
     mpq_segment_release(second.segment);
     close_consumer(consumer);

@@ -1,17 +1,21 @@
-"""Finished work is acked after its lease has expired, but work that was given up is not."""
+"""An expired delivery stays valid until the item is redelivered, moved or rewound."""
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import mpqueue
 from conftest import OpenQueue
+from mpqueue import pipeline
+from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -58,26 +62,64 @@ def test_a_slow_batch_or_task_acks(open_queue: OpenQueue) -> None:
     assert (len(q), len(q.dead)) == (0, 0)
 
 
+def expire(consumer: Any, item: Any) -> Any:
+    item.extend_lease(1e-9)
+    consumer.peek()
+    return item
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
 @pytest.mark.parametrize(
-    "give_up",
+    ("call", "counts"),
     [
-        lambda c, item: item.settled,
+        (lambda c, item: item.ack(), (0, 0, 0, 0)),
+        (lambda c, item: c.ack_up_to(2), (0, 0, 0, 0)),
+        (lambda c, item: item.__enter__().__exit__(None, None, None), (0, 0, 0, 0)),
+        (lambda c, item: item.release(), (1, 0, 0, 0)),
+        (lambda c, item: c.requeue(item), (1, 0, 0, 0)),
+        (lambda c, item: item.extend_lease(3600), (0, 1, 0, 0)),
+        (lambda c, item: item.nack(), (0, 0, 1, 0)),
+        (lambda c, item: item.dead_letter(), (0, 0, 0, 1)),
+    ],
+)
+def test_an_expired_delivery_is_valid(q: Any, attempt: int, call: Any, counts: Any) -> None:
+    with q.consumer() as c:
+        for _ in range(attempt):
+            item = expire(c, c.reserve(0))
+        assert (q.stats().leases_expired, item.settled) == (attempt, False)
+        call(c, item)
+        now = q.stats()
+        assert (now.ready_items, now.reserved_items, now.delayed_items, len(q.dead)) == counts
+
+
+def test_inbox_and_pipeline_accept_an_expired_item(open_queue: OpenQueue, tmp_path: Path) -> None:
+    q = open_queue(lease_timeout=3600)
+    q.put_many([b"a", b"b"])
+    with q.consumer() as c, closing(sqlite3.connect(tmp_path / "db")) as db:
+        with Inbox(db, c, allow_weak=True).once(expire(c, c.reserve())) as fresh:
+            assert fresh
+        with mpqueue.Queue(tmp_path / "out") as out:
+            pipeline.forward(expire(c, c.reserve()), out, b"result")
+            assert (len(q), len(out)) == (0, 1)
+        mpqueue.destroy(tmp_path / "out")
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
         lambda c, item: item.nack(),
-        lambda c, item: item.dead_letter(),
-        lambda c, item: item.extend_lease(60),
+        lambda c, item: item.extend_lease(0),
         lambda c, item: c.rewind(),
         lambda c, item: c.reserve().release(),
     ],
 )
-def test_a_delivery_that_was_given_up_cannot_ack(q: Any, give_up: Any) -> None:
+def test_a_delivery_that_has_ended_cannot_ack(q: Any, end: Any) -> None:
     with q.consumer() as c:
-        (item := c.reserve()).extend_lease(1e-9)
-        assert c.wait()
-        with suppress(mpqueue.StaleItem):
-            give_up(c, item)
+        end(c, item := expire(c, c.reserve()))
+        assert item.settled
         with pytest.raises(mpqueue.StaleItem):
             item.ack()
-        assert len(q) == 1
+        assert (c.ack_up_to(2), len(q)) == (0, 1)
 
 
 def test_a_loop_warns_if_one_item_keeps_expiring(q: Any, caplog: pytest.LogCaptureFixture) -> None:

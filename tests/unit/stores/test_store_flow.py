@@ -330,6 +330,6 @@ def test_a_refused_ack_lengthens_the_newer_lease(clock: Clock) -> None:
         second = consumer.reserve()
         with pytest.raises(mpqueue.StaleItem):
             first.ack()
-        for expired in (False, True):
+        for expired in (1, 2):
             clock.ahead += 3600
-            assert second.settled == expired
+            assert (second.settled, queue.stats().leases_expired) == (False, expired)

@@ -181,7 +181,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
             uint64_t end = deadline_after(linger);
             deadline = end < deadline ? end : deadline;
         }
-        /* Stop if a lease has already expired, because the next step could reserve that item
+        /* Stop if a delivery has already ended, because the next step could reserve that item
          * again. */
         if (role_check(self->role, NULL) == MPQ_OK && mpq_grants_leases(self->role->consumer) &&
             !collector_set_prefetched(self->role, collector, true))

@@ -476,7 +476,7 @@ static PyObject *item_get_extension(PyObject *object, void *Py_UNUSED(closure))
 static PyObject *item_get_settled(PyObject *object, void *Py_UNUSED(closure))
 {
     struct item_object *self = (struct item_object *)object;
-    /* The reservation may have ended through ack_up_to, rewind or lease expiry. */
+    /* The reservation may have ended through ack_up_to, rewind or a redelivery. */
     if (!self->settled && role_check(self->role, NULL) == MPQ_OK)
         return PyBool_FromLong(!mpq_is_in_flight(self->role->consumer, self->seq, self->token));
     return PyBool_FromLong(self->settled);
@@ -582,7 +582,7 @@ static PyMethodDef item_methods[] = {
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because its lease expired.\n\n"
+     "    StaleItem: The reservation has ended, for example because the item was redelivered.\n\n"
      "Example::\n\n"
      "    try:\n"
      "        send(item.value)\n"
@@ -600,7 +600,7 @@ static PyMethodDef item_methods[] = {
      "Raises:\n"
      "    Full: The dead-letter queue is full. The item remains reserved.\n"
      "    NoSpace: The disk is full. The item remains reserved.\n"
-     "    StaleItem: The reservation has ended, for example because its lease expired."},
+     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
     {"array", (PyCFunction)(void (*)(void))item_array, METH_VARARGS | METH_KEYWORDS,
      "array($self, /, dtype=None)\n"
      "--\n\n"
@@ -618,9 +618,10 @@ static PyMethodDef item_methods[] = {
      "Set the item's lease to expire `seconds` from now.\n\n"
      "This has no effect if the queue had no `lease_timeout` when the item was delivered.\n\n"
      "Args:\n"
-     "    seconds: The seconds until the lease expires. This may shorten the lease.\n\n"
+     "    seconds: The seconds until the lease expires. This may shorten the lease.\n"
+     "        0 gives the item up, which ends this delivery.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because its lease expired."},
+     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
     {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
      "release($self, delay=0, /)\n"
      "--\n\n"
@@ -630,7 +631,7 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because its lease expired."},
+     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n"
      "--\n\n"
@@ -693,7 +694,7 @@ static PyGetSetDef item_attributes[] = {
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
     {"settled", item_get_settled, NULL,
-     "Whether this delivery has ended, for example by an ack, a nack or lease expiry.\n\n"
+     "Whether this delivery has ended, for example by an ack, a nack or a redelivery.\n\n"
      "This is always true for a peeked item. Closing the consumer does not make it true.",
      NULL},
     {NULL, NULL, NULL, NULL, NULL},
