@@ -20,7 +20,7 @@ from payload import SHARED
 from scenario import LONG_SECONDS, Scenario
 
 # The features that can assign a new seq to an item.
-COPYING = ("delays", "long_delays", "retries", "backoff", "dead_letters", "max_attempts")
+COPYING = ("leases", "delays", "long_delays", "retries", "backoff", "dead_letters", "max_attempts")
 CLOCK_SLACK_NS = 5_000_000  # delays are stored as wall-clock times
 ROUNDING_NS = 70_000_000  # The due time of a retry is rounded up when it is stored.
 # A stopped producer or a slow flush can briefly hide later items, so a few reserves may time out.
@@ -213,7 +213,7 @@ def _check_order(deliveries: list[Delivery], puts: Puts, verdict: Verdict) -> No
 
 
 def _ready_by(
-    delivery: Delivery, before: Delivery | None, puts: Puts, roles: list[int]
+    delivery: Delivery, before: Delivery | None, puts: Puts, roles: list[int], leases: bool
 ) -> int | None:
     """Return a time from which the item was ready until this delivery, or None if it is unknown."""
     if delivery.attempts != (before.attempts if before else 0) + 1:
@@ -227,7 +227,8 @@ def _ready_by(
     if before.attempts >= 3:
         return None  # A later consumer may have delayed it, to separate it from other items.
     successor = roles[bisect_right(roles, before.role_began)]
-    return successor + before.nacked * (int(LONG_SECONDS * 1e9) + ROUNDING_NS)
+    delayed = before.nacked or (leases and before.attempts == 2)  # Expiry uses the backoff.
+    return successor + delayed * (int(LONG_SECONDS * 1e9) + ROUNDING_NS)
 
 
 def _check_progress(
@@ -245,7 +246,9 @@ def _check_progress(
     peaks: list[Delivery] = []
     checked = 0
     for delivery in reserves.deliveries:
-        since = _ready_by(delivery, previous.get(delivery.seq), puts, reserves.roles)
+        since = _ready_by(
+            delivery, previous.get(delivery.seq), puts, reserves.roles, scenario.uses("leases")
+        )
         previous[delivery.seq] = delivery
         if since is not None:
             checked += 1

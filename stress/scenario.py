@@ -20,7 +20,8 @@ _OPTIONS: dict[str, dict[str, tuple[Any, ...]]] = {
     "small_segments": {"segment_size": (1 << 16,), "max_segments": (5, 12, 40)},
     "capacity": {"capacity": (1000, 3000)},
     "backoff": {"backoff": ((0.01,), (0.001, 0.05)), "backoff_jitter": (0, 0.5)},
-    "leases": {"lease_timeout": (0.05, 0.2)},
+    # Repeated expiry uses the backoff, whose default would outlast the storm.
+    "leases": {"lease_timeout": (0.05, 0.2), "backoff": ((0.01,), (0.001, 0.05))},
     "max_attempts": {"max_attempts": (2, 3)},
     "deduplication": {"key_window": (1 << 15,)},
 }

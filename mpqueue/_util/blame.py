@@ -13,6 +13,7 @@ from typing import Any
 from mpqueue._native import cancellation_is_shutdown, interrupts
 from mpqueue._util import log
 from mpqueue._util.call_stack import running_loop
+from mpqueue.exceptions import StaleItem
 
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
@@ -58,3 +59,13 @@ def report_exit(path: object, error: object) -> None:
             "is a sentinel, it will also stop the next consumer; ack it before calling sys.exit()",
             path,
         )
+
+
+def report_lost_lease(error: BaseException) -> None:
+    """Log the error of the ack at the end of a `with` block if it is StaleItem, or else raise it.
+
+    Raising StaleItem could stop the worker that is processing the newer delivery.
+    """
+    if type(error) is not StaleItem:
+        raise error
+    log.warn("a `with` block ended without an ack: %s", str(error))

@@ -112,8 +112,8 @@ class InFlight(Generic[T]):
 
         If several leases expire together, one slow item may have kept the others waiting, so none
         of them is dead-lettered for this expiry without first being retried alone. From attempt
-        SEPARATE_FROM on, their retries are also delayed. A lease that expires alone causes no
-        delay.
+        SEPARATE_FROM on, their retries are also delayed. A lease that expires alone uses the
+        backoff from the second attempt on, so that a job that hangs does not occupy every worker.
         """
         while self._leases:  # Discard obsolete entries, to find the next lease that will expire.
             due, other = self._leases[0]
@@ -125,7 +125,9 @@ class InFlight(Generic[T]):
         shared = delivery.due <= self._shared_expiry
         self._record_failure(seq, "the lease expired")
         self._fail(seq, cause_known=not shared)
-        if shared and (delay := attempts.expiry_backoff(self.queue, delivery.attempts)):
+        backoff = attempts.expiry_backoff if shared else attempts.backoff
+        repeated = delivery.attempts >= 2 and delivery.received
+        if (shared or repeated) and (delay := backoff(self.queue, delivery.attempts)):
             self._postpone(seq, delay)
         else:
             self._rank_retry(seq)

@@ -291,7 +291,12 @@ class StoreItem(Generic[T]):
             except UnsettledItem:
                 self._unreserve()
                 raise
-            self.ack()
+            try:
+                self.ack()
+            except StaleItem as stale:
+                if self._consumer.queue.lease_timeout is None:
+                    raise
+                blame.report_lost_lease(stale)
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
             # without writing to the store.

@@ -407,8 +407,8 @@ static mpq_status extend_run(struct mpq_consumer *consumer, struct mpq_run *run,
         run->segment = out.segment;
         mpq_segment_retain(run->segment);
     } else if (out.segment != run->segment || body != run->body + run->count * run->stride ||
-               header->seq != run->seq + run->count) {
-        return MPQ_INVALID;
+               header->seq != run->seq + run->count || consumer->next_token == UINT32_MAX) {
+        return MPQ_INVALID; /* The frames, seqs and tokens of a run must be consecutive. */
     }
     struct mpq_item item;
     take(consumer, &out, &item);

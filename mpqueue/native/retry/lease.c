@@ -67,11 +67,14 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (mpq_heap_second(&consumer->leases) - deadline <= TOGETHER_NS)
             consumer->shared_expiry = mpq_heap_second(&consumer->leases);
         const uint32_t token = entry->token;
+        /* Without a backoff, one job that hangs would soon occupy every worker. */
+        const uint64_t delay =
+            entry->attempts >= 2 && token != 0 ? mpq_backoff(consumer->queue, entry->attempts) : 0;
         const mpq_status status =
             deadline <= consumer->shared_expiry
                 ? mpq_entry_release(consumer, entry, MPQ_CAUSE_UNKNOWN,
                                     mpq_expiry_backoff(consumer->queue, entry->attempts), error)
-                : mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, 0, error);
+                : mpq_entry_release(consumer, entry, MPQ_CAUSE_ITEM, delay, error);
         if (status != MPQ_OK)
             return status;
         entry->token = token;

@@ -22,7 +22,7 @@ static inline bool mpq_has_leases(const struct mpq_consumer *consumer)
 }
 
 /* Handles the deadlines that have passed. An item whose delay has ended becomes ready. An item
- * whose lease has expired is no longer in flight, and becomes ready unless mpq_expiry_backoff()
+ * whose lease has expired is no longer in flight, and becomes ready unless a backoff
  * delays it. Call this before looking for an item to deliver. Returns MPQ_OK or MPQ_MEMORY. */
 mpq_status mpq_process_deadlines(struct mpq_consumer *consumer, struct mpq_error *error);
 

@@ -52,7 +52,7 @@ static void expire_leases(uint64_t *expired)
     for (uint32_t seq = 1; seq <= ITEMS; seq++)
         if (model[seq].state == IN_FLIGHT && model[seq].due <= now) {
             model[seq].state = READY;
-            model[seq].ready_by = now + 10 * SECOND;
+            model[seq].ready_by = now + 256 * SECOND;
             ++*expired;
         }
 }
@@ -94,11 +94,11 @@ static void test_leases_expire_exactly_when_due(void)
             while (first <= ITEMS && model[first].state != READY)
                 first++;
             mpq_status status = mpq_reserve_try(consumer, &item, &error);
-            /* From the third attempt on, a shared expiry delays an item by up to one lease. */
+            /* From the second attempt on, an expiry delays an item by up to the longest backoff. */
             bool must_deliver = false;
             for (uint32_t i = first; i <= ITEMS; i++)
                 must_deliver |=
-                    model[i].state == READY && (model[i].attempts < 3 || model[i].ready_by <= now);
+                    model[i].state == READY && (model[i].attempts < 2 || model[i].ready_by <= now);
             if (first > ITEMS || (!must_deliver && status == MPQ_EMPTY)) {
                 CHECK_STATUS(status, MPQ_EMPTY, error);
                 break;

@@ -130,3 +130,32 @@ def test_a_loop_warns_if_one_item_keeps_expiring(q: Any, caplog: pytest.LogCaptu
             item.extend_lease(0)
         kept.ack()
     assert caplog.text.count("leases keep expiring") == 1
+
+
+def test_a_block_that_lost_its_lease_warns(q: Any, caplog: pytest.LogCaptureFixture) -> None:
+    with q.consumer() as c:
+        with c.reserve() as slow:
+            expire(c, slow)
+            newer = c.reserve(0)
+            assert slow.settled
+        assert (len(q), caplog.text.count("ended without an ack")) == (1, 1)
+        with pytest.raises(mpqueue.Closed), newer:
+            c.close()
+
+
+def test_a_batch_that_lost_a_lease_acks_the_rest(open_queue: OpenQueue) -> None:
+    q = open_queue(lease_timeout=1e-6)
+    q.put_many([b"a", b"b"])
+    with q.consumer() as c:
+        with c.reserve_buffer(2):
+            newer = c.reserve()
+        assert len(q) == 1
+        newer.ack()
+
+
+def test_repeated_expiry_uses_the_backoff(q: Any) -> None:
+    with q.consumer() as c:
+        hung = [expire(c, c.reserve(0)) for _ in range(2)]
+        assert (c.reserve(0), q.stats().delayed_items) == (None, 1)
+        c.rewind()
+        assert hung[1].settled

@@ -53,7 +53,7 @@ def test_expired_reservation_cannot_settle_the_item(open_queue: OpenQueue) -> No
             with pytest.raises(mpqueue.StaleItem, match=r"item 1 .*lease expired"):
                 late()
         assert len(q) == 1, "ack_many must still ack the valid item"
-        with pytest.raises(mpqueue.StaleItem), again as late_block:
+        with again as late_block:
             again = expire_and_reserve(c, late_block)
         with pytest.raises(ZeroDivisionError), again as late_block:
             again = expire_and_reserve(c, late_block)
@@ -109,7 +109,7 @@ def test_lease_expires_before_the_item_is_reserved_again(open_queue: OpenQueue) 
 
 
 def test_extend_lease_postpones_expiry(open_queue: OpenQueue) -> None:
-    q = open_queue(lease_timeout=0.02)
+    q = open_queue(lease_timeout=0.02, backoff=(0,))
     q.put_many([b"kept", b"not"])
     with q.consumer() as c:
         kept, _ = c.reserve_many(2)

@@ -314,7 +314,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         self->settled = 1;
     }
     if ((unfinished ? unfinished : item_ack(self, false)) < 0)
-        return NULL;
+        return exit_after_failed_ack(self->role);
     Py_RETURN_FALSE;
 }
 

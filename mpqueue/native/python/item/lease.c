@@ -6,6 +6,7 @@
 
 #include "python/support/arguments.h"
 #include "python/support/error.h"
+#include "python/support/free_threading.h"
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
 
@@ -30,4 +31,21 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
     if (status == MPQ_OK)
         Py_RETURN_NONE;
     return error_raise_item(item->role->state, status, &error);
+}
+
+PyObject *exit_after_failed_ack(struct role *role)
+{
+    if (role_check(role, NULL) != MPQ_OK || !mpq_grants_leases(role->consumer))
+        return NULL;
+    PyObject *type, *value, *traceback;
+    PyErr_Fetch(&type, &value, &traceback);
+    PyErr_NormalizeException(&type, &value, &traceback);
+    PyObject *module = PyImport_ImportModule("mpqueue._util.blame");
+    PyObject *result =
+        module ? UNLOCKED(PyObject_CallMethod(module, "report_lost_lease", "O", value)) : NULL;
+    Py_XDECREF(module);
+    Py_XDECREF(type);
+    Py_XDECREF(value);
+    Py_XDECREF(traceback);
+    return result;
 }

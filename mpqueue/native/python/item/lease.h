@@ -6,4 +6,10 @@
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 
+struct role;
+
+/* Returns the result of an __exit__() whose ack has set an exception. If the queue has leases,
+ * StaleItem is logged instead of raised. */
+PyObject *exit_after_failed_ack(struct role *role);
+
 #endif

@@ -14,6 +14,7 @@
 #include "python/checks/shutdown.h"
 #include "python/checks/yield_check.h"
 #include "python/item/body.h"
+#include "python/item/lease.h"
 #include "python/item/nack.h"
 
 #define CHUNK 256u /* maximum number of items per core call */
@@ -495,7 +496,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         return refuse_unread(self);
     if (!self->settled &&
         settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
-        return NULL;
+        return exit_after_failed_ack(self->role);
     Py_RETURN_FALSE;
 }
 
