@@ -167,9 +167,9 @@ def test_nack_returns_the_item_to_its_place(q: mpqueue.Queue, c: mpqueue.Consume
     with pytest.raises(mpqueue.StaleItem):
         c.ack_many([second, first])
     assert len(q) == 2, "the valid item in the batch must still be acked"
-    c.nack(redelivered, 0)
-    assert c.take(0).body == b"0"
+    c.nack(redelivered, 0)  # After the second failure, the other item goes first.
     assert c.take(0).body == b"2"
+    assert c.take(0).body == b"0"
     assert len(q) == 0
 
 

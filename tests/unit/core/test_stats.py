@@ -324,7 +324,7 @@ def test_attempt_counts_survive_new_consumers_and_a_reboot(
 ) -> None:
     """A consumer that never reserves an item must still preserve the item's attempt count."""
     monkeypatch.setenv("MPQ_BOOT_ID", "boot-0")
-    q = open_queue(durability="none")
+    q = open_queue(durability="none", backoff=(0,))
     q.put_many([b"poison", b"x"])
     with q.consumer() as c:
         for _ in range(3):

@@ -101,8 +101,9 @@ def test_the_leases_of_a_store_batch_expire_together(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     with StoreQueue(MemoryStore(), max_attempts=5, lease_timeout=30) as q, q.consumer() as consumer:
         q.put_many(BODIES)
+        held = []  # A handler that hangs keeps its items.
         while len(q):
-            batch = consumer.reserve_many(10, timeout=0)
+            held.append(batch := consumer.reserve_many(10, timeout=0))
             if b"bad" not in [item.body for item in batch]:
                 consumer.ack_many(batch)
             now[0] += 60

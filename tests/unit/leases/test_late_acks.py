@@ -40,10 +40,11 @@ def test_a_slow_block_acks(q: Any, noticed: bool) -> None:
 def test_items_that_expired_together_are_acked(q: Any) -> None:
     q.put(b"other")
     with q.consumer() as c:
-        for _ in range(3):  # The third shared expiry delays the items.
+        for _ in range(2):  # Expiry delays the items on their third attempt.
             items = c.reserve_many(2)
-            for item in items:
-                item.extend_lease(1e-9)
+            c.rewind()
+        for item in (items := c.reserve_many(2)):
+            item.extend_lease(1e-9)
         q.stats()
         c.ack_many(items)
         assert (len(q), q.stats().delayed_items, c.next_delay()) == (0, 0, None)
