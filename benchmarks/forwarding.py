@@ -4,8 +4,9 @@ Both send the same 256-byte items in batches of 512 and wait for each confirmati
 resending idempotent, with message ids in Redis and NATS and with a sink offset in the PostgreSQL
 transaction. The client reads its items from memory, whereas the forwarder reserves them from a
 queue, checks the sink offset and acks. The test suite's helpers start the servers locally, first
-alone and then replicated. Neither time includes creating the tables or the stream. The forwarder's
-time includes connecting. So does that of the PostgreSQL client, for which connecting is expensive.
+alone and then replicated. Neither time includes creating the tables or the stream, or the wait of
+about two seconds before a queue first uses a replicated NATS stream. The forwarder's time includes
+connecting. So does that of the PostgreSQL client, for which connecting is expensive.
 
 A run takes less than two minutes on an idle machine.
 """
@@ -48,11 +49,11 @@ class _Forward(systems.System):
         with load("mpqueue").Queue("queue", durability="none") as queue:
             for batch in _bodies(count):
                 queue.put_many(batch)
-            # A NATS cluster before 2.10 is refused by default.
-            weak = self.name.endswith("nats-cluster")
+            # A NATS cluster before 2.15 is refused by default.
+            weak = self.name.endswith("nats-cluster") and load("clusters").nats_version() < (2, 15)
             sink = forward.open_sink(self._url, create=True, allow_weak=weak)
             forwarder = forward.Forwarder(queue, sink, batch=BATCH)
-            forwarder.check()  # Creates the PostgreSQL tables.
+            forwarder.check()  # Creates the tables, or waits for the replicas of a stream.
             yield
             forwarder.run(once=True)
             yield

@@ -548,6 +548,9 @@ class NatsSubject:
                 gap = await self._find_gap(last, seen.strict or undone, read_all)
         if undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
+        if not gap and self._clustered and seen.distrusted and not self._options.allow_weak:
+            # An intact leader is no evidence about the other replicas.
+            gap, seen.leader_is_intact = (_NO_OFFSET, 0), True
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
             # operator must choose whether to resend them.

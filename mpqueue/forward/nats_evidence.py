@@ -26,6 +26,12 @@ class Evidence:
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
+    leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
+
+    @property
+    def distrusted(self) -> bool:
+        """Whether the sink has refused the stream while it may have had unread messages."""
+        return self.strict and Receipt.unpack(self.receipt).servers == DISTRUSTED
 
     @property
     def drained(self) -> bool:
@@ -52,6 +58,13 @@ class Evidence:
         `gap` has the offset and sequence number of the message before the gap, or is None if the
         subject is empty. `asked` is true if an earlier run has already asked.
         """
+        if self.leader_is_intact:
+            return (
+                f"the leader of the stream {stream} has every message on the subject {subject}, "
+                f"but another replica may discard some, because {self._reason(asked)}. If a "
+                "replica was down while the stream's settings changed, restart it with an empty "
+                "disk. Then pass --acked skip"
+            )
         missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:
             missing = "may lack messages"

@@ -19,8 +19,12 @@ from mpqueue.forward.sink import RecordRefused
 
 _OVERHEAD = 512
 _HEADERS_MAX = 65_535
-_REPLICATES_LIMITS = (2, 15)
-"""The oldest version that was tested to keep its replicas identical when a limit changes."""
+_SAFE_CLUSTER = (2, 15)
+"""The oldest version that was tested to keep its replicas identical.
+
+In 2.10 and 2.12, a restarted replica can apply an old purge or limit to newer messages. Earlier
+versions cannot sync every write.
+"""
 
 _DEFAULTS: tuple[object, ...] = (None, 0, -1, "", "none", "default", [])  # 0 also matches False.
 """The values with which the server reports that a setting is unused or unlimited."""
@@ -119,21 +123,11 @@ def find_weakness(
             f"the stream {stream} has one replica in a cluster, so messages lost in a restart "
             f"of its server could appear to be purged; run nats stream edit {stream} --replicas 3"
         )
-    if clustered and version < (2, 10):
+    # A consumer can read from a replica that has diverged, but the sink can check only the leader.
+    if clustered and version < _SAFE_CLUSTER:
         return (
-            f"the cluster has a server with NATS {version[0]}.{version[1]}, which cannot sync "
-            "every write, so a power cut on one replica can lose confirmed messages; upgrade to "
-            "2.10 or later and set sync_interval: always"
-        )
-    # A consumer can read from such a replica, but the sink can check only the leader.
-    names = "max_msgs", "max_bytes", "max_msg_size"
-    limits = [f"{name}={config[name]}" for name in names if config.get(name, 0) > 0]
-    if clustered and limits and version < _REPLICATES_LIMITS:
-        return (
-            f"the replicated stream {stream} has {limits[0]}, and in NATS {version[0]}.{version[1]}"
-            " a replica can omit confirmed messages if it is down when a limit changes; upgrade to "
-            "2.15 or later or remove the limit while all replicas are running, and then restart "
-            "any replica that missed a change with an empty disk"
+            f"the cluster has a server with NATS {version[0]}.{version[1]}, in which a replica can "
+            "lose confirmed messages when it restarts; upgrade to 2.15 or later"
         )
     return None
 
@@ -143,7 +137,7 @@ def _explain(name: str, version: tuple[int, ...], clustered: bool) -> str:
     if name not in ("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"):
         return _EXPLANATIONS.get(name, _UNKNOWN)
     text = "so it can discard unread messages; remove the limit"
-    if not clustered or version >= _REPLICATES_LIMITS:
+    if not clustered or version >= _SAFE_CLUSTER:
         usable = _is_safe({"discard": "new"}, name, version)
         text += " or set discard=new" if usable else " or replace it with max_msgs and discard=new"
     return f"{text} while all replicas are running" if clustered else text

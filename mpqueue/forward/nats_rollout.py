@@ -37,7 +37,6 @@ class Rollout:
 
     def resume(self, saved: Receipt) -> None:
         """Start a connection with the given receipt."""
-        self._deadline = monotonic() + self._wait_s
         if saved.servers == DISTRUSTED:
             self.reset()
         elif saved.created:
@@ -88,7 +87,7 @@ class Rollout:
             error = SinkUnavailable(
                 f"the replica {self._pending[0]} is down or behind and may not have the current "
                 f"settings of the stream {stream}, so it could discard new messages; start it, "
-                "replace it with nats stream cluster peer-remove, or pass --allow-weak"
+                "move it to a spare server (nats stream cluster peer-remove), or pass --allow-weak"
             )
             # Undoing the change must not end the wait.
             error._distrust = partial(without_settings, created)

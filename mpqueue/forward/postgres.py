@@ -227,8 +227,8 @@ _SLOWEST_BYTES_PER_S = 10_000
 _BODY = attrgetter("body")
 _BODY_MAX = (1 << 30) - (1 << 20)
 
-_NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
-"""SQLSTATE classes for server, session and schema errors. Any other may be caused by a row."""
+_NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
+"""SQLSTATEs for server, session, schema and sequence errors. Any other may be caused by a row."""
 _NOWHERE = "/dev/null/nowhere"
 _REFUSALS = (
     "authentication failed",

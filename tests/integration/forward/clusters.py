@@ -310,10 +310,10 @@ class RedisCluster(_RedisDeployment):
         return self._primary(self.nodes)
 
 
-def nats_can_sync() -> bool:
-    """Return whether the installed nats-server can flush each write."""
+def nats_version() -> tuple[int, ...]:
+    """Return the major and minor version of the installed nats-server."""
     version = subprocess.check_output(["nats-server", "--version"], text=True)
-    return tuple(map(int, version.rpartition("v")[2].split(".")[:2])) >= (2, 10)
+    return tuple(map(int, version.rpartition("v")[2].split(".")[:2]))
 
 
 class NatsNode(Nats):
@@ -330,7 +330,7 @@ class NatsNode(Nats):
             f"server_name: {self.name}\nauthorization {{user: me, password: '{PASSWORD}'}}\n"
             f"cluster {{name: main, listen: 127.0.0.1:{route}, routes: [{peers}]{self.options}}}\n"
         )
-        if nats_can_sync():
+        if nats_version() >= (2, 10):
             self.settings += "jetstream {sync_interval: always}\n"
         self.url = f"nats://127.0.0.1:{port}"
         super().__init__(port)
@@ -349,7 +349,7 @@ class NatsCluster(Cluster):
     synchronous = True
 
     def _start(self) -> None:
-        self.flags = () if nats_can_sync() else ("--allow-weak",)
+        self.flags = () if nats_version() >= (2, 15) else ("--allow-weak",)
         routes = [self._port() for _ in range(3)]
         self.nodes = [self._own(NatsNode(self._port(), route, routes)) for route in routes]
         self.url = f"nats://me:{PASSWORD}@{hosts(self.nodes)}"

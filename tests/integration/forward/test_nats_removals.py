@@ -542,7 +542,7 @@ def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
 
     original = NatsSubject._request
     monkeypatch.setattr(NatsSubject, "_request", request)
-    monkeypatch.setattr("mpqueue.forward.nats_servers.Servers.version", (2, 10))
+    monkeypatch.setattr("mpqueue.forward.nats_servers.Servers.version", (2, 15))
 
 
 def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:
@@ -697,7 +697,7 @@ def test_a_cluster_that_cannot_sync_every_write_is_refused(
 ) -> None:
     open_queue().put(b"1")
     with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 9)):
-        assert "upgrade to 2.10" in forward_once(nats.url, "--create", code=7)
+        assert "upgrade to 2.15" in forward_once(nats.url, "--create", code=7)
         assert "1 sent" in forward_once(nats.url, "--allow-weak")
 
 

@@ -116,14 +116,13 @@ def test_renumbering_needs_no_choice_if_the_subject_is_complete(
 
 
 @pytest.mark.usefixtures("clustered")
-@pytest.mark.parametrize("limit", ["max_msgs", "max_bytes", "max_msg_size"])
-def test_a_limit_is_refused_if_replicas_can_diverge(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, limit: str
+def test_a_version_whose_replicas_can_diverge_is_refused(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    create_stream(nats, discard="new", **{limit: 10_000})
+    create_stream(nats)
     open_queue()
     with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 12, 1)):
-        assert f"{limit}=10000, and in NATS 2.12" in forward_once(nats.url, code=7)
+        assert "a server with NATS 2.12" in forward_once(nats.url, code=7)
         forward_once(nats.url, "--allow-weak")
     with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 15, 0)):
         forward_once(nats.url)

@@ -41,7 +41,7 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
             peer.now += 0.25
             state = {"current": peer.current, "active": int((peer.now - peer.contact) * 1e9)}
             response["cluster"]["replicas"] = [{"name": "follower", **state}]
-            sink._running._replies["follower"] = "id", "2.10.0"
+            sink._running._replies["follower"] = "id", "2.15.0"
         return response
 
     original, peer = NatsSubject._request, Follower()
@@ -97,18 +97,44 @@ def test_a_replica_may_fail_after_it_has_the_settings(
         assert "1 sent" in run()
 
 
-@pytest.mark.parametrize(
-    ("change", "code"),
-    [({"max_msgs": 100}, 7), ({"duplicate_window": 5}, 74), ({"subjects": ["mpq.>", "x"]}, 74)],
-)
+@pytest.mark.parametrize("running", [False, True])
+def test_an_intact_leader_does_not_clear_a_refusal(
+    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any, running: bool
+) -> None:
+    run()
+    q.put(b"6")
+    edit(nats, max_msgs=100)
+    run(code=7)
+    edit(nats)
+    follower.running = running  # Even a running replica may have been down during the edit.
+    for _ in range(2):
+        assert "restart it with an empty disk" in run(code=7)
+    follower.running = False
+    assert WAITING in run("--acked=skip", code=74)
+    follower.running = True
+    assert "1 sent" in run()
+
+
+def test_a_reconnection_does_not_repeat_the_wait(
+    nats: Nats, follower: Follower, q: mpqueue.Queue
+) -> None:
+    follower.running = False
+    forwarder = Forwarder(q, open_sink(nats.url))
+    forwarder.check()
+    before = follower.now
+    forwarder.check()
+    assert follower.now - before < forwarder._stop_timeout_s  # The clock is simulated.
+
+
+@pytest.mark.parametrize("change", [{"duplicate_window": 5}, {"subjects": ["mpq.>", "x"]}])
 def test_undoing_a_change_does_not_end_the_wait(
-    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any, change: Any, code: int
+    nats: Nats, follower: Follower, q: mpqueue.Queue, run: Any, change: Any
 ) -> None:
     run()
     q.put(b"6")
     follower.running = False
     edit(nats, **change)
-    run(code=code)
+    run(code=74)
     edit(nats)
     assert WAITING in run(code=74)
     follower.running = True
@@ -156,4 +182,6 @@ def test_a_limit_that_no_item_fits_is_refused(
 @pytest.mark.usefixtures("clustered")
 def test_only_the_applicable_remedy_is_shown(nats: Nats, run: Any) -> None:
     create_stream(nats, max_msgs=100)
-    assert "; remove the limit while all replicas are running, or pass" in run(code=7)
+    assert "; remove the limit or set discard=new while all replicas are running, or pass" in run(
+        code=7
+    )

@@ -55,6 +55,15 @@ def test_the_documented_tables_and_equivalent_types_are_accepted(
     assert "1 sent" in forward_once(url)
 
 
+def test_an_exhausted_sequence_dead_letters_nothing(schema: Schema) -> None:
+    q, url, client = schema
+    client.execute("ALTER TABLE mpq_message ADD id smallserial")
+    client.execute("SELECT setval('mpq_message_id_seq', 32767)")
+    q.put(b"1")
+    assert main(["forward", q.path, url, "--once", "--retry-timeout=0s"]) in (7, 74)
+    assert (len(q), len(q.dead)) == (1, 0)
+
+
 def add(name: str, start: object, end: object) -> str:
     return f"CREATE TABLE {name} PARTITION OF mpq_message FOR VALUES FROM ({start}) TO ({end});"
 
