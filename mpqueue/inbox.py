@@ -30,7 +30,7 @@ from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
-from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
+from mpqueue.exceptions import MpqueueError, Poisoned, StaleItem, UnsettledItem
 from mpqueue.pipeline import _CHECK, _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
@@ -62,6 +62,24 @@ class _WatchedList(list[T]):
         for number, element in enumerate(super().__iter__(), 1):
             self.reached = max(self.reached, number)
             yield element
+
+
+def _require_in_flight(items: Iterable[Item[Any]]) -> None:
+    """Raise TransactionError if a delivery has ended.
+
+    Its handler may have stopped early, or a newer delivery may have applied the effect and pruned
+    the marker. A commit would then leave the effect incomplete, or apply it twice.
+    """
+    for item in items:
+        if item.settled:
+            # The queue refuses this ack, but lengthens the lease of the newer delivery.
+            item._ack_refused = False
+            with contextlib.suppress(MpqueueError):
+                item.ack()
+            raise TransactionError(
+                f"this delivery of item {item.seq} ended before the commit, so the transaction was "
+                "rolled back. If its lease expired, increase lease_timeout or call extend_lease()"
+            )
 
 
 class Inbox:
@@ -149,8 +167,8 @@ class Inbox:
 
         Raises:
             TransactionError: The connection is already in a transaction, the item is already
-                settled, or the block settled the item or ended the transaction. A nack or dead
-                letter rolls the transaction back, but after a redelivery it is committed.
+                settled, or the block settled the item or ended the transaction. A nack, a dead
+                letter or a redelivery after the lease has expired rolls the transaction back.
                 After a commit inside the block the effect may be partial, so the item is
                 dead-lettered on its next delivery. This error is also raised, after a rollback, if
                 the block caught the KeyboardInterrupt of Ctrl-C.
@@ -212,6 +230,7 @@ class Inbox:
                         continue
                     if item._blocks:
                         self._refuse_second_block(item)
+                _require_in_flight(held)  # Inserting a marker can wait for another delivery.
                 for item in held:
                     item._blocks += 1
                 before, interrupted = uncommitted.puts_started(), interrupts()
@@ -241,18 +260,12 @@ class Inbox:
                 raise
         self.fresh += len(fresh)
         self.repeats += len(held) - len(fresh)
-        settled = [item.seq for item in held if item.settled]
         for item in held:
             item._blocks -= 1
             if item._blocks:
                 self._enclosed.append(item)
             elif not item._rejected:
                 self._ack(item)
-        if settled:
-            raise TransactionError(
-                f"item {settled[0]} was settled inside the block or its lease expired; the "
-                "transaction was committed. Extend the lease if necessary"
-            )
 
     @contextlib.contextmanager
     def _transaction(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> Iterator[None]:
@@ -346,8 +359,7 @@ class Inbox:
     def _complete(self, held: list[Item[T]], fresh: dict[str, Item[T]]) -> None:
         """Mark the markers in `fresh` as complete, just before the commit.
 
-        If the block nacked or dead-lettered an item, raise TransactionError so that the transaction
-        is rolled back.
+        If a delivery has ended, raise TransactionError so that the transaction is rolled back.
         """
         if rejected := [item for item in held if item._rejected]:
             raise TransactionError(
@@ -355,6 +367,7 @@ class Inbox:
                 "transaction was rolled back; raise an exception to retry an item, or dead-letter "
                 "it before entering the block"
             )
+        _require_in_flight(held)
         sql = f"UPDATE {self._table} SET seq = ? WHERE queue = ? AND id = ?"
         self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
 

@@ -284,7 +284,7 @@ class InFlight(Generic[T]):
             raise ValueError(f"extend_lease() requires a number of seconds >= 0, got {seconds}")
         with self._lock:
             self._require(item)
-            if self.queue.lease_timeout is not None:
+            if self.queue.lease_timeout is not None or seconds == 0:
                 if seconds == 0:  # The item is given up, so detach it from its delivery.
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
                 self._lease(item.seq, self._in_flight[item.seq], seconds)

@@ -208,7 +208,7 @@ class StoreItem(Generic[T]):
         self._consumer._dead_letter(self, reason)
 
     def extend_lease(self, seconds: float) -> None:
-        """Make the lease expire `seconds` from now. This has no effect without `lease_timeout`.
+        """Make the lease expire `seconds` from now. Without `lease_timeout`, only 0 has an effect.
 
         Args:
             seconds: The new remaining time. 0 gives the item up, which ends this delivery.

@@ -592,7 +592,7 @@ MPQ_CHECKED mpq_status mpq_next_delay(struct mpq_consumer *consumer, uint64_t *n
 MPQ_CHECKED mpq_status mpq_unreserve(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                      struct mpq_error *error);
 /* Sets the lease to expire `ns` from now. Does nothing if the delivery has no lease. Returns
- * MPQ_STALE if the delivery has ended. An `ns` of 0 ends the delivery. */
+ * MPQ_STALE if the delivery has ended. An `ns` of 0 ends the delivery, with or without a lease. */
 MPQ_CHECKED mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,
                                         uint64_t ns, struct mpq_error *error);
 /* Returns true if the delivery is still in flight: it has not been acked, nacked or otherwise

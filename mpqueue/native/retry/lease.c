@@ -114,6 +114,9 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
         set_lease(consumer, entry, ns);
         if (ns == 0) /* The application is giving the item up, so its `with` block must not ack. */
             entry->token = 0;
+    } else if (ns == 0) {
+        MPQ_CONSUMER_UNLOCK(consumer, guard);
+        return mpq_nack(consumer, seq, token, error);
     }
     MPQ_CONSUMER_UNLOCK(consumer, guard);
     return status;

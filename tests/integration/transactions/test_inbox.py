@@ -197,7 +197,7 @@ def test_swallowed_database_error_does_not_ack_the_item(
 
 
 def test_item_delivered_to_two_threads_is_applied_once(backend: Backend, q: mpqueue.Queue) -> None:
-    """The second delivery waits for the first transaction and then finds its inbox row."""
+    """The second delivery waits for the first transaction, which is rolled back."""
     q.put(b"1")
     seen: list[bool] = []
     with q.consumer() as c, Inbox(backend.connect(), c):  # This creates the table.
@@ -215,7 +215,7 @@ def test_item_delivered_to_two_threads_is_applied_once(backend: Backend, q: mpqu
         first = Inbox(connection, c)
         item = c.reserve(0)
         assert item is not None
-        with pytest.raises(TransactionError, match="settled inside"), first.once(item) as fresh:
+        with pytest.raises(TransactionError, match="rolled back"), first.once(item) as fresh:
             seen.append(fresh)
             if fresh:
                 _effect(connection, item)
@@ -223,7 +223,7 @@ def test_item_delivered_to_two_threads_is_applied_once(backend: Backend, q: mpqu
             thread.start()
             entered.wait()
         thread.join()
-    assert seen == [True, False]
+    assert seen == [True, True]
     assert backend.effects() == [1]
     assert len(q) == 0
 
@@ -438,8 +438,10 @@ def test_redriven_item_that_was_already_applied_is_a_duplicate(
     connection = backend.connect()
     q.put(b"1")
     with q.consumer() as c, Inbox(connection, c) as inbox:
-        with pytest.raises(TransactionError, match="was committed"), inbox.once(c.reserve()):
-            c.rewind()
+        with c.reserve() as item:
+            with inbox.once(item):
+                pass
+            item.nack(0)
         c.reserve().nack(0.001)
         c.reserve().dead_letter()
         q.dead.redrive()

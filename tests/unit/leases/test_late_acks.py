@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import pipeline
+from mpqueue.exceptions import TransactionError
 from mpqueue.inbox import Inbox
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -160,3 +161,41 @@ def test_repeated_expiry_uses_the_backoff(q: Any) -> None:
         assert (c.reserve(0), q.stats().delayed_items) == (None, 1)
         c.rewind()
         assert hung[1].settled
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_an_item_without_a_lease_can_be_given_up(open_queue: OpenQueue, store: bool) -> None:
+    with StoreQueue(MemoryStore()) if store else open_queue() as q, q.consumer() as c:
+        q.put(b"job")
+        with suppress(mpqueue.StaleItem), c.reserve() as item:
+            item.extend_lease(0)
+        with c.reserve(0) as again:
+            assert again.attempts == 2
+
+
+@pytest.mark.parametrize("moment", ["before the marker", "in the block"])
+def test_only_the_newest_delivery_commits_an_inbox_block(
+    open_queue: OpenQueue, tmp_path: Path, moment: str
+) -> None:
+    def apply(item: Any) -> None:
+        other = sqlite3.connect(tmp_path / "db")
+        with closing(other), Inbox(other, c) as second, second.once(item) as fresh:
+            other.execute("INSERT INTO effects SELECT 'newer' WHERE ?", [fresh])
+
+    def overtake(statement: str) -> None:
+        if statement.startswith("BEGIN") and not slow.settled:
+            apply(c.reserve(0))
+
+    q = open_queue(lease_timeout=3600)
+    with q.consumer() as c, closing(sqlite3.connect(tmp_path / "db")) as db:
+        db.executescript("PRAGMA journal_mode=WAL; CREATE TABLE effects (delivery)")
+        inbox = Inbox(db, c)
+        q.put(b"job")
+        slow, newer = expire(c, c.reserve()), None
+        db.set_trace_callback(overtake if moment == "before the marker" else None)
+        with pytest.raises(TransactionError), inbox.once(slow):
+            db.execute("INSERT INTO effects VALUES ('slow')")
+            newer = c.reserve(0)
+        if newer:
+            apply(newer)
+        assert (db.execute("SELECT * FROM effects").fetchall(), len(q)) == ([("newer",)], 0)

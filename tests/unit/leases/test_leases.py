@@ -141,7 +141,7 @@ def test_leases_are_disabled_without_lease_timeout(open_queue: OpenQueue) -> Non
     assert q.options.lease_timeout is None
     q.put(b"job")
     with q.consumer() as c, c.reserve() as item:
-        item.extend_lease(0)
+        item.extend_lease(1e-9)
         assert c.reserve(0.001) is None
     assert (len(q), q.stats().leases_expired) == (0, 0)
 
@@ -155,7 +155,7 @@ def test_changing_lease_timeout_affects_only_later_deliveries(open_queue: OpenQu
         assert q.options.lease_timeout == 3600.0
         bound = c.reserve()
         bound.extend_lease(0)
-        free.extend_lease(0)
+        free.extend_lease(1e-9)
         again = c.reserve()
         assert again.seq == bound.seq
         free.ack()

@@ -616,7 +616,7 @@ static PyMethodDef item_methods[] = {
      "extend_lease($self, seconds, /)\n"
      "--\n\n"
      "Set the item's lease to expire `seconds` from now.\n\n"
-     "This has no effect if the queue had no `lease_timeout` when the item was delivered.\n\n"
+     "If the queue had no `lease_timeout` when the item was delivered, only 0 has an effect.\n\n"
      "Args:\n"
      "    seconds: The seconds until the lease expires. This may shorten the lease.\n"
      "        0 gives the item up, which ends this delivery.\n\n"
