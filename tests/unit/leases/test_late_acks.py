@@ -15,8 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import pipeline
-from mpqueue.exceptions import TransactionError
-from mpqueue.inbox import Inbox
+from mpqueue.inbox import Inbox, TransactionError
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
