@@ -548,8 +548,9 @@ class NatsSubject:
                 gap = await self._find_gap(last, seen.strict or undone, read_all)
         if undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
-        if not gap and self._clustered and seen.distrusted and not self._options.allow_weak:
-            # An intact leader is no evidence about the other replicas.
+        weak = self._options.allow_weak and not self._in_doubt
+        seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
+        if seen.replicas_in_doubt and not gap:  # The leader is no evidence about other replicas.
             gap, seen.leader_is_intact = (_NO_OFFSET, 0), True
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
@@ -600,7 +601,8 @@ class NatsSubject:
 
         Raise SinkRefused if the operator has not passed --acked.
         """
-        if (choice := self._acked()) is None:
+        # An intact leader could drop resent messages as duplicates.
+        if (choice := self._acked()) is None or (choice == "resend" and seen.leader_is_intact):
             raise self._refusal(seen.explain(self._stream, self._subject, gap, self._in_doubt))
         return choice == "resend"
 

@@ -26,6 +26,7 @@ class Evidence:
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
+    replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
 
     @property
@@ -58,12 +59,15 @@ class Evidence:
         `gap` has the offset and sequence number of the message before the gap, or is None if the
         subject is empty. `asked` is true if an earlier run has already asked.
         """
+        repair = (
+            "If a replica was down while the stream's settings changed, first restart it with an "
+            "empty disk, because it may discard messages. "
+        ) * self.replicas_in_doubt
         if self.leader_is_intact:
             return (
                 f"the leader of the stream {stream} has every message on the subject {subject}, "
-                f"but another replica may discard some, because {self._reason(asked)}. If a "
-                "replica was down while the stream's settings changed, restart it with an empty "
-                "disk. Then pass --acked skip"
+                "but the forwarder refused the stream earlier and cannot check the other replicas. "
+                f"{repair}Then pass --acked skip; resending would not repair a replica"
             )
         missing = f"lacks all items up to item {self.confirmed[1]}"
         if self.corrupt:
@@ -73,9 +77,9 @@ class Evidence:
             missing += f" (stream sequence {gap[1]})" if gap[1] else ""
         return (
             f"the stream {stream} {missing} on the subject {subject}. Unread items may be "
-            f"missing, because {self._reason(asked)}. If readers have processed the missing items, "
-            "pass --acked skip. Otherwise, pass --acked resend to send the acked items again and "
-            "count those that the queue no longer stores as lost"
+            f"missing, because {self._reason(asked)}. {repair}If readers have processed the "
+            "missing items, pass --acked skip. Otherwise, pass --acked resend to send the acked "
+            "items again and count those that the queue no longer stores as lost"
         )
 
     def _reason(self, asked: bool) -> str:
@@ -91,7 +95,7 @@ class Evidence:
         if saved.servers == DISTRUSTED:
             if asked:
                 return "an earlier run asked for --acked"
-            return "an earlier check found an unsafe stream setting or no stream"
+            return "an earlier check found that the stream had an unsafe setting or was missing"
         if saved.has_survivor(self.trusted):
             return "the stream's leader may have changed since the last check"
         if saved.has_survivor(self.running):

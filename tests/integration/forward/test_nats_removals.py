@@ -754,7 +754,7 @@ def test_messages_that_a_refused_limit_discarded_require_a_choice_after_its_remo
     assert main(["forward", q.path, nats.url, mode]) == 7
     nats.call(lambda js: js.update_stream(name="mpq", subjects=["mpq.>"], max_msgs=-1))
     if limit < len(FIVE):
-        assert "an unsafe stream setting" in forward_once(nats.url, code=7)
+        assert "had an unsafe setting" in forward_once(nats.url, code=7)
         assert "5 resent, 0 lost" in forward_once(nats.url, "--acked", "resend")
     assert "0 resent, 0 lost" in forward_once(nats.url)
     assert stored_bodies(nats) == set(FIVE)

@@ -107,8 +107,8 @@ def test_an_intact_leader_does_not_clear_a_refusal(
     run(code=7)
     edit(nats)
     follower.running = running  # Even a running replica may have been down during the edit.
-    for _ in range(2):
-        assert "restart it with an empty disk" in run(code=7)
+    for options in [], ["--allow-weak"], ["--acked=resend"], []:
+        assert "restart it with an empty disk" in run(*options, code=7)
     follower.running = False
     assert WAITING in run("--acked=skip", code=74)
     follower.running = True
