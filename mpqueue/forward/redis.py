@@ -244,8 +244,9 @@ class RedisStream:
         before = self._receipt
         trimmed, deleted = _removed_until(stream)
         now = Receipt(seq, stream.get("entries-added", 0), trimmed, deleted % DELETED_MODULUS)
+        omitted = before.count_omitted(now, self._sent) if "entries-added" in stream else 0
         # "resend" cannot apply, because Redis accepts no id below the last one.
-        if (omitted := before.count_omitted(now, self._sent)) and self._acked() != "skip":
+        if omitted and self._acked() != "skip":
             raise SinkRefused(
                 f"{self._key} is a copy or another stream, and has never had at least "
                 f"{count(omitted, 'acked item')}. {_RECOVERY}"

@@ -51,7 +51,7 @@ class Receipt(NamedTuple):
 
     def count_omitted(self, now: Receipt, sent: Sent) -> int:
         """Return a lower bound on the entries that the stream has never had, up to its last id."""
-        if not now.added:
+        if not now.added and not (now.seq and self.added):
             return 0
         change = now.seq - self.seq  # A rollback removes at most one entry per sequence number.
         if change > 0:
