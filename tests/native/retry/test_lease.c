@@ -215,7 +215,7 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     struct mpq_item again = reserve_ok(consumer);
     CHECK_EQ(again.seq, with.seq);
     CHECK_EQ(again.attempts, 2);
-    CHECK_STATUS(mpq_lease_extend(consumer, without.seq, without.token, 0, &error), MPQ_OK, error);
+    CHECK_STATUS(mpq_lease_extend(consumer, without.seq, without.token, 1, &error), MPQ_OK, error);
     ack_ok(consumer, &without); /* it never had a lease */
     options.lease_timeout_ns = 0;
     CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &call, &error), MPQ_OK,
