@@ -143,10 +143,10 @@ def test_a_signal_to_the_whole_group_is_silent(
             env={**os.environ, "TMPDIR": str(tmp_path)},
         )
         os.close(writing)
-        while not _has_sigterm_handler(process.pid):
-            assert process.poll() is None
         ended = select.poll()
         ended.register(process.stderr, select.POLLHUP)
+        while not _has_sigterm_handler(process.pid) and not ended.poll(0):
+            pass  # A short command can finish before its handler is seen.
         ended.poll(delay_ms)  # The delay only varies when the signal arrives.
         os.killpg(process.pid, number)
         if twice:
