@@ -34,7 +34,7 @@ add_library(mpqcore STATIC
   ack/held_load.c ack/inflight.c ack/reclaim.c ack/recount.c ack/reread.c ack/timer.c ack/view.c
   ack/fairness.c ack/trim.c ack/window.c
   retry/compaction.c retry/dead_letter.c retry/isolation.c retry/item_copy.c retry/lease.c
-  retry/nack.c retry/redrive.c retry/requeue.c
+  retry/lease_start.c retry/nack.c retry/redrive.c retry/requeue.c
   consumer/consumer.c consumer/copies.c consumer/notify_fd.c consumer/peek.c consumer/reserve.c
   consumer/reserve_fast.c consumer/reserve_wait.c consumer/scan.c
   recovery/loss_bounds.c recovery/rebuild.c recovery/rebuild_commit.c recovery/rebuild_dedup.c

@@ -23,6 +23,7 @@
 #include "retry/dead_letter.h"
 #include "retry/isolation.h"
 #include "retry/lease.h"
+#include "retry/lease_start.h"
 #include "retry/nack.h"
 #include "consumer/copies.h"
 #include "consumer/notify_fd.h"

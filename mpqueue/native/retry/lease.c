@@ -10,51 +10,16 @@
 
 #include "shm/handle.h"
 #include "ack/ack.h"
-#include "ack/cursor.h"
 #include "ack/failure_history.h"
 #include "ack/fairness.h"
 #include "ack/inflight.h"
 #include "ack/timer.h"
+#include "retry/lease_start.h"
 #include "retry/nack.h"
 
 /* Leases whose deadlines are at most this far apart count as expiring together. The value is far
  * larger than the time between reserving two items of one batch. */
 #define TOGETHER_NS (50 * MPQ_MS)
-
-static void set_lease(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns)
-{
-    mpq_heap_set(&consumer->leases, entry, mpq_deadline_after(consumer, ns));
-    mpq_cursor_writer_notify(consumer);
-}
-
-void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const uint64_t ns = mpq_load(consumer->queue->control->lease_timeout_ns);
-    /* If memory runs out here, the item gets no lease. That is rare, because
-     * mpq_process_deadlines() normally makes room in the heap first, and reports an error if it
-     * cannot. */
-    if (ns != 0 && !consumer->supervised && !consumer->ordered &&
-        mpq_heap_reserve(consumer->queue->io, &consumer->leases))
-        set_lease(consumer, entry, ns);
-}
-
-bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
-                         uint64_t token)
-{
-    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    const bool valid = mpq_token_is_valid(entry, seq, token);
-    if (!valid || entry->state == MPQ_ENTRY_IN_FLIGHT)
-        return valid;
-    if (entry->state == MPQ_ENTRY_DELAYED)
-        mpq_delay_end(consumer, entry, MPQ_ENTRY_IN_FLIGHT);
-    else
-        mpq_heap_remove(&consumer->ready, entry);
-    entry->state = MPQ_ENTRY_IN_FLIGHT;
-    mpq_count_in_flight(consumer, 1, entry->extent);
-    mpq_lease_begin(consumer, entry);
-    return true;
-}
 
 static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error *error)
 {
@@ -111,7 +76,7 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
     if (!mpq_delivery_resume(consumer, entry, seq, token)) {
         status = mpq_fail_stale(consumer, seq, mpq_entry_is_acked(entry, seq, token), error);
     } else if (entry->heap_index != 0) {
-        set_lease(consumer, entry, ns);
+        mpq_lease_set(consumer, entry, ns);
         if (ns == 0) /* The application is giving the item up, so its `with` block must not ack. */
             entry->token = 0;
     } else if (ns == 0) {

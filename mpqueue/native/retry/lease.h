@@ -1,18 +1,10 @@
-/* lease.h - Start and expire leases. The caller holds consumer->mutex, except when it calls
+/* lease.h - Expire leases. The caller holds consumer->mutex, except when it calls
  * mpq_deadlines_poll(). */
 #ifndef MPQ_RETRY_LEASE_H
 #define MPQ_RETRY_LEASE_H
 
 #include "include/mpq.h"
 #include "ack/inflight.h"
-
-/* Starts the lease of a delivery if lease_timeout is set. Does nothing if the consumer has called
- * mpq_supervise() or mpq_keep_order(). */
-void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
-
-/* Returns mpq_token_is_valid(). A valid delivery that has expired is put back in flight. */
-bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
-                         uint64_t token);
 
 /* Returns true if any item has a lease or the option lease_timeout is set. */
 static inline bool mpq_has_leases(const struct mpq_consumer *consumer)

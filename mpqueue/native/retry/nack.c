@@ -17,7 +17,7 @@
 #include "ack/cursor.h"
 #include "ack/fairness.h"
 #include "ack/timer.h"
-#include "retry/lease.h"
+#include "retry/lease_start.h"
 
 #define BACKOFF UINT64_MAX /* as a delay, this value selects the queue's backoff */
 #define SEPARATE_ATTEMPTS 3u

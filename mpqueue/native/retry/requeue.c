@@ -21,7 +21,7 @@
 #include "ack/reread.h"
 #include "ack/timer.h"
 #include "retry/item_copy.h"
-#include "retry/lease.h"
+#include "retry/lease_start.h"
 
 bool mpq_move_begin(struct mpq_consumer *consumer)
 {

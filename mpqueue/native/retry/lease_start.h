@@ -1,0 +1,18 @@
+/* lease_start.h - Start or restart the lease of a delivery. The caller holds consumer->mutex. */
+#ifndef MPQ_RETRY_LEASE_START_H
+#define MPQ_RETRY_LEASE_START_H
+
+#include "ack/inflight.h"
+
+/* Makes the lease expire `ns` from now. consumer->leases must have room for the entry. */
+void mpq_lease_set(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t ns);
+
+/* Starts the lease of a delivery if lease_timeout is set. Does nothing if the consumer has called
+ * mpq_supervise() or mpq_keep_order(). */
+void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry);
+
+/* Returns mpq_token_is_valid(). A valid delivery that has expired is put back in flight. */
+bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
+                         uint64_t token);
+
+#endif
