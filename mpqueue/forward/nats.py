@@ -36,10 +36,9 @@ from nats.aio.client import Client
 from nats.js import api
 from nats.js import errors as js_errors
 
-from mpqueue import _native
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link, find_break
+from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, find_break
 from mpqueue.forward.nats_errors import (
     FORBIDDEN,
     NO_GREETING,
@@ -53,6 +52,7 @@ from mpqueue.forward.nats_errors import (
 from mpqueue.forward.nats_evidence import Evidence, describe_gap, find_displacement
 from mpqueue.forward.nats_limits import Limits
 from mpqueue.forward.nats_losses import Removals
+from mpqueue.forward.nats_messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
 from mpqueue.forward.nats_optional import OptionalChecks
 from mpqueue.forward.nats_receipt import (
     Receipt,
@@ -92,13 +92,9 @@ T = TypeVar("T")
 
 STREAM = "mpq"
 """The name of the stream that --create sets up. All queues share it."""
-HEADERS = "Mpq-Headers"
-AFTER = "Mpq-After"
-CONTIGUOUS = "Mpq-Whole"
 
 _TOO_FEW_SERVERS = (10005, 10023)
 _NOT_CLUSTERED = 10074
-_NO_OFFSET: Offset = (0, 0)
 _UNVERIFIED = (
     "when the server syncs to disk, because clients cannot read sync_interval",
     "whether this user may publish, because only a publish would show it",
@@ -133,16 +129,16 @@ class NatsSubject:
         self._limits = Limits()
         self._rollout = Rollout(0 if options.allow_weak else options.timeout_s / 2)
         self._removals = Removals(self._request)
-        self._repair_until: Offset = _NO_OFFSET  # The chain may have gaps before this offset.
+        self._repair_until: Offset = NO_OFFSET  # The chain may have gaps before this offset.
         self._reordered = 0  # The sequence number of the newest message that filled a gap.
-        self._offered: Offset = _NO_OFFSET
+        self._offered: Offset = NO_OFFSET
         self._trusts_removals = False  # Whether allow_weak exempts the stream from restart checks.
         self._acked: Callable[[], str | None]
         self._subject = ""
         self._uuid = ""
         self._confirmed: Offset | None = None
-        self._resend_until: Offset = _NO_OFFSET  # Records up to this offset are resends.
-        self._last: Offset = _NO_OFFSET
+        self._resend_until: Offset = NO_OFFSET  # Records up to this offset are resends.
+        self._last: Offset = NO_OFFSET
         self._offset_read = False  # Whether last_offset() was called on this connection.
         self._inbox = ""
         self._batch_id = 0
@@ -161,9 +157,9 @@ class NatsSubject:
         saved = Receipt.unpack(source.receipt)
         self._rollout.resume(saved)
         self._reordered = saved.seq if saved.reordered else 0
-        self._leader, self._repair_until = "", _NO_OFFSET
+        self._leader, self._repair_until = "", NO_OFFSET
         self._may_be_rejected = True  # Whether the server may have rejected the next record before.
-        self._resend_until = source.confirmed or _NO_OFFSET
+        self._resend_until = source.confirmed or NO_OFFSET
         self._subject = f"mpq.{source.name}.{source.uuid}"
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -173,7 +169,7 @@ class NatsSubject:
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
         found, self.receipt = self._run(self._find_last())
-        self._last = found or _NO_OFFSET
+        self._last = found or NO_OFFSET
         self._confirmed, self._offset_read, self._in_doubt = found, True, False
         return found
 
@@ -258,6 +254,9 @@ class NatsSubject:
                 text = f"no stream matches the subject {self._subject}; pass --create to create one"
                 raise self._refusal(text, SinkUnavailable)._with_offset(None) from None
             await self._create_stream(3 if self._client._server_info.get("cluster") else 1)
+        self._messages = Messages(
+            self._client, self._stream, self._subject, self._uuid, self._options.timeout_s
+        )
         await self._check_settings()
 
     async def _check_settings(self) -> None:
@@ -391,7 +390,7 @@ class NatsSubject:
 
     def _evidence(self) -> Evidence:
         """Return the evidence that is available without a request."""
-        ids, end = self._running.ids, self._confirmed or _NO_OFFSET
+        ids, end = self._running.ids, self._confirmed or NO_OFFSET
         trusted, limits = self._limits.to_trust(ids), self._limits.describe()
         return Evidence(self.receipt, end, ids, trusted, limits, self._trusts_removals)
 
@@ -436,27 +435,40 @@ class NatsSubject:
         )
         if self._confirmed and saved.created and self._removals.checked != saved.removed:
             seen.forbidden = forbids_removal(self._settings, self._running.version)
-        end, last = seen.confirmed, await self._message(subject=self._subject)
+            seen.diverged = not seen.strict and await self._leader_may_have_diverged(saved)
+        end, last = seen.confirmed, await self._messages.get(subject=self._subject)
         # A single server that is behind has lost only the newest messages, which are resent.
-        if last and saved.seq and (self._clustered or self._offset(last) >= end):
-            message = last if last.seq == saved.seq else await self._message(seq=saved.seq)
-            offset = self._own_offset(message)
+        if last and saved.seq and (self._clustered or self._messages.offset(last) >= end):
+            message = last if last.seq == saved.seq else await self._messages.get(seq=saved.seq)
+            offset = self._messages.own_offset(message)
             seen.displaced = find_displacement(saved, end, offset, self._state.last_seq)
         if seen.strict and (seen.lost or seen.displaced):
             self._offset_read = False  # Check the subject as after a restart.
         found, receipt = await self._follow_chain(last, saved, seen)
-        if last and (self.receipt == NO_EVIDENCE or self._offset(last) > (found or _NO_OFFSET)):
+        if last and (
+            self.receipt == NO_EVIDENCE or self._messages.offset(last) > (found or NO_OFFSET)
+        ):
             receipt = Receipt.unpack(receipt)._replace(repaired=True).pack()
         # A removed message leaves no trace of its offset. The subject's last message shows where a
         # loss begins only if the stream removes its oldest messages first.
-        at_end = last is not None and found == self._offset(last) and not self._readers_remove
+        at_end = (
+            last is not None and found == self._messages.offset(last) and not self._readers_remove
+        )
         self._offset_is_exact = at_end or self._state.messages == self._state.last_seq
         if last is None or not (limits := await self._limits_of_chain(last, saved, seen)):
             return found, receipt
         self._offset_is_exact = False
-        offset, seq = min((found or _NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
-        self._repair_until = max(self._repair_until, end, found or end, self._offset(last))
-        return None if offset == _NO_OFFSET else offset, self._receipt_for(seq, offset)
+        offset, seq = min((found or NO_OFFSET, Receipt.unpack(receipt).seq), *limits)
+        self._repair_until = max(self._repair_until, end, found or end, self._messages.offset(last))
+        return None if offset == NO_OFFSET else offset, self._receipt_for(seq, offset)
+
+    async def _leader_may_have_diverged(self, saved: Receipt) -> bool:
+        """Return whether the newly missing messages may be missing only from a new leader."""
+        if not self._clustered or saved.has_leader(self._limits.to_trust(self._running.ids[:1])):
+            return False
+        if find_weakness(self._settings, self._subject, self._running.version, clustered=False):
+            return False  # The operator has accepted that the stream discards unread messages.
+        return not await self._optional.were_consumed(self._state, self._readers_remove)
 
     async def _find_corruption(self) -> bool:
         """Return whether the server has lost messages that it does not list as removed.
@@ -464,7 +476,7 @@ class NatsSubject:
         A restarted server discovers lost messages only when they are read, so this method reads the
         recent ones. It then refreshes the stream's state, which usually counts those as removed.
         """
-        if (last := await self._message(subject=self._subject)) is None:
+        if (last := await self._messages.get(subject=self._subject)) is None:
             unreadable = set()
         else:
             unreadable = await find_unreadable(self._request, self._state.first_seq, last.seq)
@@ -478,16 +490,16 @@ class NatsSubject:
         self, last: Any, saved: Receipt, seen: Evidence
     ) -> tuple[Offset | None, int]:
         """Like `_find_last()`, but look for gaps only among the subject's newest messages."""
-        end = self._confirmed or _NO_OFFSET
-        if last is not None and self._offset(last) == end:
+        end = self._confirmed or NO_OFFSET
+        if last is not None and self._messages.offset(last) == end:
             return end, self._receipt_for(last.seq, end)
         intact = await self._confirmed_is_intact(last)
         if intact and last is None and seen.strict:
             intact = not self._must_resend(seen, None)
-        links, numbers, contiguous = await self._chain(last)
+        links, numbers, contiguous = await self._messages.recent_links(last, self._confirmed)
         if intact:
             contiguous = max(contiguous, end)
-        # The oldest message that _chain() found names a predecessor, which may never have been
+        # The oldest message in `links` names a predecessor, which may never have been
         # stored. Assume that the predecessor was stored only if the server confirmed it, or if it
         # is too old to belong to the last batch.
         if end in links.values():
@@ -496,13 +508,17 @@ class NatsSubject:
             contiguous = max(contiguous, min(links))
         while contiguous in links:
             contiguous = links[contiguous]
-        if last is not None and self._offset(last) > contiguous and not self._readers_remove:
+        if (
+            last is not None
+            and self._messages.offset(last) > contiguous
+            and not self._readers_remove
+        ):
             self._warn_once(
                 f"the stream has a gap {describe_gap(contiguous)}; the missing items will be sent "
                 "again and arrive out of order"
             )
-        if contiguous == _NO_OFFSET:
-            return None, self._receipt_for(0, _NO_OFFSET)
+        if contiguous == NO_OFFSET:
+            return None, self._receipt_for(0, NO_OFFSET)
         if intact and contiguous == end and end not in numbers:
             receipt = Receipt.unpack(self._receipt_for(saved.seq, end))
             return end, receipt._replace(undrained=last is not None).pack()
@@ -515,43 +531,46 @@ class NatsSubject:
         """Find the gaps that `_follow_chain()` misses because it reads only the newest messages.
 
         Return the offset and sequence number of the last message before each possible gap, or
-        (_NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
+        (NO_OFFSET, 0) for a gap at the start of the subject. Raise SinkRefused if acked items may
         be missing and the operator has not passed --acked.
         """
-        limits, end = [], self._confirmed or _NO_OFFSET
+        limits, end = [], self._confirmed or NO_OFFSET
         if saved.repairing:
-            message = saved.seq and await self._message(seq=saved.seq)
+            message = saved.seq and await self._messages.get(seq=saved.seq)
             if await self._confirmed_is_intact():
                 limits.append((end, saved.seq))
             elif message and message.subject == self._subject:
-                limits.append((self._offset(message), message.seq))
+                limits.append((self._messages.offset(message), message.seq))
             else:
-                limits.append((_NO_OFFSET, 0))
+                limits.append((NO_OFFSET, 0))
         # Assume a restart on each new connection to a cluster. The leader may have restarted even
         # though another replica has kept running.
         restarted = not saved.has_survivor(seen.trusted)
         restarted |= self._clustered and not self._offset_read
-        if restarted and not limits and end < self._offset(last) <= self._offered:
+        if restarted and not limits and end < self._messages.offset(last) <= self._offered:
             # Look for a gap among the messages that were sent but not confirmed. Their items are
             # still queued, so a missing one is simply resent, even if a reader removed it.
             start = end, saved.seq if self._confirmed and not seen.displaced else 0
-            if gap := await find_break(self._next_link, start):
+            if gap := await find_break(self._messages.next_link, start):
                 limits.append(gap)
         # `undone` means that a rollback may have removed resent messages that had filled a gap.
-        repaired = saved.repaired or (self.receipt > 0 and self._offset(last) >= end)
+        repaired = saved.repaired or (self.receipt > 0 and self._messages.offset(last) >= end)
         undone = bool(repaired) and last.seq < saved.seq
-        gap = (_NO_OFFSET, 0) if seen.corrupt else None
+        gap = (NO_OFFSET, 0) if seen.corrupt else None
         if not gap and (seen.strict or not self._readers_remove):
             doubt = seen.strict or (restarted and saved.created and not seen.drained)
             read_all = undone or self.receipt == NO_EVIDENCE or bool(seen.strict and seen.displaced)
             if read_all or (doubt and self._removals.checked != saved.removed):
-                gap = await self._find_gap(last, seen.strict or undone, read_all)
+                # During and after a repair, adjacent messages need not be adjacent in the chain.
+                read_all |= seen.strict and bool(saved.repaired or self.receipt < 0)
+                until = end if saved.reordered and last.seq >= saved.seq else NO_OFFSET
+                gap = await self._find_gap(last, seen.strict or undone, read_all, until)
         if undone and not seen.displaced:
             seen.displaced = f"the subject ends at message {last.seq}, but had reached {saved.seq}"
         weak = self._options.allow_weak and not self._in_doubt
         seen.replicas_in_doubt = self._clustered and seen.distrusted and not weak
         if seen.replicas_in_doubt and not gap:  # The leader is no evidence about other replicas.
-            gap, seen.leader_is_intact = (_NO_OFFSET, 0), True
+            gap, seen.leader_is_intact = (NO_OFFSET, 0), True
         if gap:
             # If the items after the gap will be sent anyway, no decision is needed. Otherwise the
             # operator must choose whether to resend them.
@@ -560,41 +579,37 @@ class NatsSubject:
                 limits.append(gap)
         return limits
 
-    async def _find_gap(self, last: Any, whole: bool, read_all: bool) -> tuple[Offset, int] | None:
+    async def _find_gap(
+        self, last: Any, whole: bool, read_all: bool, until: Offset
+    ) -> tuple[Offset, int] | None:
         """Return the last message before the subject's first gap, or None if there is no gap.
 
         If `whole` is true, it also counts as a gap if the queue's first messages are missing. If
-        `read_all` is true, the search does not rely on the server's list of removed messages.
+        `read_all` is true, the search does not rely on the server's list of removed messages, and
+        the chain must reach the offset `until`.
         """
         deleted = None if read_all else (await self._removals.deleted(self._state))[1]
         holes = None if deleted is None else sorted(n for n in deleted if n - 1 not in deleted)
         while True:
-            first = await self._next_link(1)
-            if whole and (first is None or first.after != _NO_OFFSET):
+            first = await self._messages.next_link(1)
+            if whole and (first is None or first.after != NO_OFFSET):
                 if first and read_all and not self._readers_remove:
                     # A repair may have appended the queue's first messages.
-                    return await find_break(self._next_link, (_NO_OFFSET, 0))
-                return _NO_OFFSET, 0
-            gap = first and await find_break(self._next_link, (first.offset, first.seq), holes)
+                    return await find_break(self._messages.next_link, (NO_OFFSET, 0), None, until)
+                return NO_OFFSET, 0
+            gap = first and await find_break(
+                self._messages.next_link, (first.offset, first.seq), holes, until
+            )
             # Accept the gap only if the message before it still exists. Otherwise a reader removed
             # the oldest messages during the search, so search again.
-            if not gap or await self._message(seq=gap[1]):
+            if not gap or await self._messages.get(seq=gap[1]):
                 break
         # If the subject ends before the confirmed message, report a gap at its end. This is needed
         # only if readers remove messages. Otherwise _follow_chain() detects that loss.
-        behind = self._offset(last) < (self._confirmed or _NO_OFFSET)
+        behind = self._messages.offset(last) < (self._confirmed or NO_OFFSET)
         if not gap and self._readers_remove and behind:
-            return self._offset(last), last.seq
+            return self._messages.offset(last), last.seq
         return gap
-
-    async def _next_link(self, seq: int) -> Link | None:
-        """Return the subject's first message at or after a sequence number."""
-        message = await self._message(seq=seq, subject=self._subject, next=True)
-        return (
-            None
-            if message is None
-            else Link(self._after(message), self._offset(message), message.seq)
-        )
 
     def _must_resend(self, seen: Evidence, gap: tuple[Offset, int] | None) -> bool:
         """Return whether the operator chose to resend the items whose messages have disappeared.
@@ -606,35 +621,6 @@ class NatsSubject:
             raise self._refusal(seen.explain(self._stream, self._subject, gap, self._in_doubt))
         return choice == "resend"
 
-    async def _chain(self, last: Any) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
-        """Read the subject's newest messages, in growing ranges that go back from `last`.
-
-        Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
-        header, or when about `GAP_SEARCH_LIMIT` messages have been read.
-
-        Return three values: a map from each offset to the offset of its successor, a map from each
-        offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
-        """
-        links: dict[Offset, Offset] = {}
-        numbers: dict[Offset, int] = {}
-        contiguous = _NO_OFFSET
-        seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
-        while seq < until and contiguous == _NO_OFFSET and self._confirmed not in numbers:
-            at = seq
-            while at < until and (
-                message := await self._message(seq=at, subject=self._subject, next=True)
-            ):
-                offset = self._offset(message)
-                links[self._after(message)] = offset
-                numbers[offset] = max(message.seq, numbers.get(offset, 0))
-                if CONTIGUOUS in message.headers:
-                    contiguous = max(contiguous, offset)
-                at = message.seq + 1
-            if len(links) >= GAP_SEARCH_LIMIT:
-                break
-            seq, until, back = max(1, last.seq - back), seq, back * 4
-        return links, numbers, contiguous
-
     async def _confirmed_is_intact(self, last: Any = None) -> bool:
         """Return whether the confirmed message still exists or was removed by normal retention.
 
@@ -644,49 +630,21 @@ class NatsSubject:
         if self._confirmed is None or self.receipt < 0:
             return False
         saved, end = Receipt.unpack(self.receipt), self._confirmed
-        if (seq := saved.seq) and (offset := self._own_offset(await self._message(seq=seq))):
+        if (seq := saved.seq) and (
+            offset := self._messages.own_offset(await self._messages.get(seq=seq))
+        ):
             displaced = find_displacement(saved, end, offset, seq)
             return not displaced and bool(saved.reordered or offset >= end)
         # The confirmed message is gone. Retention limits remove the oldest messages first, so if an
         # older message remains, the confirmed one was lost. The stream's sequence counter cannot
         # show this, because a crashed server may keep the counter but lose messages.
-        older = last is not None and self._offset(last) < self._confirmed
+        older = last is not None and self._messages.offset(last) < self._confirmed
         if older and not self._readers_remove and not self._offset_read:
             return False
         found, current, *_ = await self._stream_info()
         if saved.created not in (0, current):
             return False
         return bool(seq <= found.state.last_seq and found.state.messages < found.state.last_seq)
-
-    async def _message(self, **which: Any) -> Any:
-        try:
-            work = self._client.jsm(timeout=None).get_msg(self._stream, **which)
-            return await unless_stalled(self._client, work, self._options.timeout_s)
-        except js_errors.NotFoundError:
-            return None
-
-    def _id(self, record: Record, salt: int) -> str:
-        (epoch, seq), body, _, enqueued_at = record
-        which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
-        return f"{self._uuid}:{epoch}:{seq}:{which ^ salt:x}"
-
-    def _offset(self, message: Any) -> Offset:
-        uuid, *offset = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
-        if uuid != self._uuid or len(offset) not in (2, 3):
-            raise SinkRefused(
-                f"subject {self._subject} has messages from another publisher; use another --name"
-            )
-        return int(offset[0]), int(offset[1])
-
-    def _own_offset(self, message: Any) -> Offset | None:
-        """Return a message's offset, (0, 0) if it has another subject, or None for no message."""
-        if message is None:
-            return None
-        return self._offset(message) if message.subject == self._subject else _NO_OFFSET
-
-    def _after(self, message: Any) -> Offset:
-        epoch, _, seq = message.headers[AFTER].partition(":")
-        return int(epoch), int(seq)
 
     async def _publish(self, batch: Sequence[Record]) -> int:
         self._writing = asyncio.current_task()
@@ -699,7 +657,7 @@ class NatsSubject:
             # subject's first message or before the record that was confirmed earlier. To avoid such
             # gaps, send the subject's first message alone, and end the batch before that record.
             below = [record for record in batch if record.offset < self._resend_until]
-            batch = below[:1] if self._last == _NO_OFFSET else below
+            batch = below[:1] if self._last == NO_OFFSET else below
         if self._clustered and self._may_be_rejected and batch[0].offset <= self._offered:
             batch = batch[:1]  # Later records would overtake one that needs another id.
         free = await self._optional.free_bytes(self._js, self._config.num_replicas)
@@ -734,7 +692,9 @@ class NatsSubject:
                 await self._await_replication()
                 self._may_be_rejected = True
                 continue
-            pending = [n for n in pending if not await self._is_at(batch[n], acks[n].get("seq"))]
+            pending = [
+                n for n in pending if not await self._messages.is_at(batch[n], acks[n].get("seq"))
+            ]
             salt += 1  # Send these records again under another id.
         accepted = count_accepted([acks[number] for number in range(len(batch))])
         await self._check_nothing_discarded()
@@ -743,10 +703,6 @@ class NatsSubject:
         earlier.append(Receipt.unpack(self.receipt).seq)
         self.receipt = self._receipt_after(earlier, seq, self._last)
         return accepted
-
-    async def _is_at(self, record: Record, seq: int | None) -> bool:
-        """Return whether the stream stores the record under this sequence number."""
-        return bool(seq) and self._own_offset(await self._message(seq=seq)) == record.offset
 
     async def _await_replication(self) -> None:
         """Wait until the leader has stored or rejected every message that it has received.
@@ -769,7 +725,7 @@ class NatsSubject:
         for number in numbers:
             record = batch[number]
             epoch, seq = batch[number - 1].offset if number else self._last
-            fields = {"Nats-Msg-Id": self._id(record, salt), AFTER: f"{epoch}:{seq}"}
+            fields = {"Nats-Msg-Id": self._messages.id_of(record, salt), AFTER: f"{epoch}:{seq}"}
             if not number:
                 fields[CONTIGUOUS] = "1"
             if record.headers:

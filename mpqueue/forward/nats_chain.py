@@ -39,13 +39,17 @@ NextLink = Callable[[int], Awaitable[Link | None]]
 
 
 async def find_break(
-    next_link: NextLink, tip: tuple[Offset, int], holes: Sequence[int] | None = None
+    next_link: NextLink,
+    tip: tuple[Offset, int],
+    holes: Sequence[int] | None = None,
+    until: Offset = (0, 0),
 ) -> tuple[Offset, int] | None:
     """Follow the chain from `tip`, and return the message after which it breaks, if any.
 
     `tip` and the result each identify a message by its offset and stream sequence number. A gap
     that later messages have filled is not a break. `holes` lists the start of each range of removed
     messages, in order. If it is given, the chain is assumed to be intact between those ranges.
+    Otherwise, the chain also counts as broken if it ends before the offset `until`.
     """
     seq = tip[1]
     detached: list[Link] = []  # A heap of the messages whose predecessors have not been found.
@@ -62,7 +66,7 @@ async def find_break(
         while detached and detached[0].after <= tip[0]:
             link = heapq.heappop(detached)
             tip = max(tip, (link.offset, link.seq))
-    return tip if detached else None
+    return tip if detached or (holes is None and tip[0] < until) else None
 
 
 async def _last_between(next_link: NextLink, after: int, before: int) -> Link | None:

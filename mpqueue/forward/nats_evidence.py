@@ -18,13 +18,14 @@ class Evidence:
 
     receipt: int  # A result of `for_stream()`.
     confirmed: Offset
-    running: set[str]  # The ids of the stream's servers.
-    trusted: set[str]  # The result of `Limits.to_trust()` for those ids.
+    running: list[str]  # The ids of the stream's servers.
+    trusted: list[str]  # The result of `Limits.to_trust()` for those ids.
     limits: str  # The result of `Limits.describe()`.
     weak: bool  # Whether the operator accepts that every missing message counts as consumed.
     corrupt: bool = False  # Whether the server cannot read a message that it has not removed.
     lost: bool = False  # Whether the server reports a new loss.
     forbidden: bool = False  # Whether messages disappeared although no reader can remove any.
+    diverged: bool = False  # Whether a new leader lacks messages that may not have been consumed.
     displaced: str = ""  # How the stream contradicts the receipt's sequence number, if it does.
     replicas_in_doubt: bool = False  # Whether a replica may still apply an unsafe setting.
     leader_is_intact: bool = False  # Whether only the other replicas may lack messages.
@@ -49,7 +50,7 @@ class Evidence:
         if not self.receipt or self.weak or self.drained:
             return False
         survived = Receipt.unpack(self.receipt).has_survivor(self.trusted)
-        return bool(self.lost or self.forbidden or self.displaced or not survived)
+        return bool(self.lost or self.forbidden or self.diverged or self.displaced or not survived)
 
     def explain(
         self, stream: str, subject: str, gap: tuple[Offset, int] | None, asked: bool
@@ -90,11 +91,13 @@ class Evidence:
             return self.displaced
         if self.forbidden:
             return "messages have disappeared although deny_purge and deny_delete are set"
+        if self.diverged:
+            return "the stream has a new leader, and messages have disappeared since the last check"
         if self.receipt == NO_EVIDENCE:
             return "this is not the stream that the forwarder last checked"
         if saved.servers == DISTRUSTED:
             if asked:
-                return "an earlier run asked for --acked"
+                return "an earlier run could not rule out a loss"
             return "an earlier check found that the stream had an unsafe setting or was missing"
         if saved.has_survivor(self.trusted):
             return "the stream's leader may have changed since the last check"

@@ -39,11 +39,11 @@ class Limits:
         limits = zip(("max_msgs", "max_bytes"), self._current, strict=True)
         return " and ".join(f"{name}={value}" for name, value in limits if value < math.inf)
 
-    def to_save(self, ids: Iterable[str]) -> set[str]:
+    def to_save(self, ids: Iterable[str]) -> list[str]:
         """Return the server ids to save in a receipt."""
         return _labeled(ids, [self._current])
 
-    def to_trust(self, ids: Iterable[str]) -> set[str]:
+    def to_trust(self, ids: Iterable[str]) -> list[str]:
         """Return the saved ids that show that no limit has been lowered since they were saved."""
         return _labeled(ids, [each for each in self._seen if self._allows(each)])
 
@@ -51,6 +51,6 @@ class Limits:
         return all(old <= new for old, new in zip(limits, self._current, strict=True))
 
 
-def _labeled(ids: Iterable[str], limits: list[tuple[float, float]]) -> set[str]:
+def _labeled(ids: Iterable[str], limits: list[tuple[float, float]]) -> list[str]:
     labels = ["" if each == _UNLIMITED else f" {each[0]} {each[1]}" for each in limits]
-    return {server + label for server in ids for label in labels}
+    return [server + label for server in ids for label in labels]

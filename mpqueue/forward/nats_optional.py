@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from mpqueue.forward.nats_errors import FORBIDDEN
-from mpqueue.forward.sink import SinkRefused
+from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _ACCOUNT, _CONSUMERS = "$JS.API.INFO", "CONSUMER.LIST"
 # The oldest version that was tested to rewind its consumers when their stream is rolled back.
@@ -55,6 +55,20 @@ class OptionalChecks:
                     "delete that consumer and create it again"
                 )
 
+    async def were_consumed(self, state: Any, workqueue: bool) -> bool:
+        """Return whether the stream's consumers have processed every message that `state` lacks.
+
+        The result is False if there is no consumer, or if the consumers cannot be listed.
+        """
+        found = await self._unless_denied(_CONSUMERS, lambda: self._request(_CONSUMERS))
+        if found.get("missing"):
+            raise SinkUnavailable(
+                f"the NATS consumer {found['missing'][0]} does not respond, so it is not known "
+                "whether removed messages were processed; start its server or delete the consumer"
+            )
+        consumers, removed = found.get("consumers") or (), state.last_seq - state.messages
+        return bool(consumers) and all(_has_consumed(c, removed, workqueue) for c in consumers)
+
     async def free_bytes(self, js: Any, replicas: int) -> float:
         """Return the size of the messages that the account can still store, or infinity."""
         if self._unlimited:
@@ -79,3 +93,18 @@ class OptionalChecks:
         finally:
             response.cancel()
             denial.cancel()
+
+
+def _has_consumed(consumer: Any, removed: int, workqueue: bool) -> bool:
+    """Return whether a consumer accounts for the stream's `removed` missing messages.
+
+    NATS moves a consumer past missing messages, so its position alone proves nothing. It must also
+    have had one delivery for each message up to that position.
+    """
+    delivered = consumer["delivered"]
+    deliveries, position = delivered["consumer_seq"], delivered["stream_seq"]
+    if workqueue:
+        # Redeliveries can offset skipped messages. They are tolerated here because a workqueue
+        # removes messages continuously, and every failover would otherwise stop the forwarder.
+        return bool(deliveries >= position >= removed)
+    return bool(deliveries == position and consumer["ack_floor"]["stream_seq"] >= removed)

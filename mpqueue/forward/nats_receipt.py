@@ -37,8 +37,9 @@ then do not show how far the repair has come, so the sink offset is taken from t
 `repaired` stays set once the subject has had a gap, or if its history is unknown. A rollback can
 restore the gap without changing `removed`, so only an unbroken chain is then accepted.
 
-In a cluster, the sink also looks for gaps between the remaining messages on every connection,
-because the new leader may be a replica that has lost some.
+The sink can read only the leader's copy of a stream. Another replica may have lost messages at any
+time, so a change of leader is treated like a restart, unless the stream's consumers have received
+all missing messages. Even then, the sink looks for gaps between the remaining messages.
 
 The receipt cannot always reveal that a snapshot was restored into a running server. The server's id
 stays the same, and NATS 2.9 also keeps the creation time. Messages from other publishers could then
@@ -48,7 +49,7 @@ reuse the lost sequence numbers and hide the loss. The sink therefore accepts a 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from mpqueue import _native
@@ -83,7 +84,7 @@ class Receipt(NamedTuple):
     created: int
     """A hash of the stream's creation time."""
     servers: int = 0
-    """The hashes of the ids of up to three running servers of the stream, and `settings`."""
+    """The hashes of the ids of the leader and up to two other running replicas, and `settings`."""
     repairing: int = False
     """Whether the subject has later messages that follow a gap."""
     removed: int = 0
@@ -104,6 +105,11 @@ class Receipt(NamedTuple):
         saved = {self.servers >> n * _SERVER_BITS & mask for n in range(_SERVERS)} - {0}
         running = {_hash(each, _SERVER_BITS) & mask for each in ids}
         return len(saved & running) >= 1 + (len(saved) > 1)
+
+    def has_leader(self, ids: Iterable[str]) -> bool:
+        """Return whether `ids` includes the saved leader."""
+        mask = (1 << _SERVER_BITS) - 1 & ~_SHARED
+        return any(_hash(each, _SERVER_BITS) & mask == self.servers & mask for each in ids)
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
@@ -157,9 +163,9 @@ def hash_created(text: str) -> int:
     return _hash(text, _CREATED_BITS)
 
 
-def hash_servers(ids: Iterable[str], settings: int = 0) -> int:
-    """Return a value for `Receipt.servers`."""
-    chosen = sorted(ids)[:_SERVERS]
+def hash_servers(ids: Sequence[str], settings: int = 0) -> int:
+    """Return a value for `Receipt.servers`. The first id is the leader's."""
+    chosen = ids[:_SERVERS]
     value = sum(_hash(each, _SERVER_BITS) << n * _SERVER_BITS for n, each in enumerate(chosen))
     return value & ~_SHARED | settings if settings else value
 

@@ -54,6 +54,7 @@ class Servers:
         self._client = client
         self._reply_timeout_s = timeout_s / 2
         self._names: set[str] = set()  # The stream's replicas. It is empty for a single server.
+        self._leader = ""
         self._replies: dict[str, tuple[str, str]] = {}  # The id and version for each server name.
         self._stalled: dict[str, int] = {}  # The lag of each replica that is out of contact.
         self._changed = asyncio.Event()
@@ -62,17 +63,20 @@ class Servers:
         self._denied = False
 
     @property
-    def ids(self) -> set[str]:
+    def ids(self) -> list[str]:
         """The ids of the replicas that have answered, or the id of a single server.
 
-        A replica that is out of contact with the leader is omitted, because it may lack confirmed
-        messages. However, the majority with the least lag is always included.
+        The leader comes first. A replica that is out of contact with it is omitted, because it may
+        lack confirmed messages. However, the majority with the least lag is always included.
         """
         if not self._names:
-            return {self._client._server_info["server_id"]}
-        names = sorted(self._names & self._replies.keys(), key=lambda n: self._stalled.get(n, -1))
+            return [self._client._server_info["server_id"]]
+        names = sorted(
+            self._names & self._replies.keys(),
+            key=lambda n: (n != self._leader, self._stalled.get(n, -1), n),
+        )
         kept = max(len(self._names) // 2 + 1, sum(name not in self._stalled for name in names))
-        return {self._replies[name][0] for name in names[:kept]}
+        return [self._replies[name][0] for name in names[:kept]]
 
     @property
     def version(self) -> tuple[int, ...]:
@@ -90,7 +94,7 @@ class Servers:
         """
         if cluster is None:
             return
-        replicas = cluster.replicas or ()
+        self._leader, replicas = cluster.leader, cluster.replicas or ()
         self._names = {cluster.leader, *(each.name for each in replicas)}
         self._stalled = {
             each.name: each.lag or 0
@@ -114,8 +118,8 @@ class Servers:
         await self._await_replies(len(self._names))
 
     def check_answered(self) -> None:
-        """Raise if no replica has reported its id."""
-        if not self.ids:
+        """Raise if the leader has not reported its id."""
+        if self._names and self._leader not in self._replies:
             raise (SinkRefused if self._denied else SinkUnavailable)(
                 "the stream's replicas did not report their ids, so a restart of the cluster would "
                 f"go unnoticed; permit the user to publish to {_PING}, or pass --allow-weak"
@@ -130,8 +134,13 @@ class Servers:
         return denied
 
     async def _await_replies(self, wanted: int) -> None:
+        """Wait a limited time until `wanted` replicas, including the leader, have answered."""
+
         async def wait() -> None:
-            while len(self._names & self._replies.keys()) < wanted and not self._denied:
+            while self._names and not self._denied:
+                answered = self._names & self._replies.keys()
+                if len(answered) >= wanted and self._leader in answered:
+                    return
                 self._changed.clear()
                 await self._changed.wait()
 

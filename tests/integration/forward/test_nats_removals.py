@@ -580,16 +580,16 @@ def test_an_old_gap_in_a_cluster_is_found_although_the_leader_is_the_same(
 def test_a_purge_during_the_search_for_gaps_is_not_a_gap(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats_messages import Messages
 
-    async def next_link(sink: Any, seq: int) -> Any:
-        found = await original(sink, seq)
-        await sink._js.purge_stream("mpq", seq=7)
+    async def next_link(messages: Any, seq: int) -> Any:
+        found = await original(messages, seq)
+        await messages._client.jsm().purge_stream("mpq", seq=7)
         return found
 
-    original = NatsSubject._next_link
+    original = Messages.next_link
     interleave(nats, open_queue(), 5)
-    with mock.patch.object(NatsSubject, "_next_link", next_link):
+    with mock.patch.object(Messages, "next_link", next_link):
         assert "0 resent, 0 lost" in forward_once(nats.url)
     assert nats.call(lambda js: js.stream_info("mpq")).state.messages == 2
 
@@ -675,20 +675,21 @@ def test_corruption_that_the_server_finds_only_on_reading_is_detected(
 
 
 @pytest.mark.usefixtures("clustered")
-@pytest.mark.parametrize("restarted", ["a", "ab"])
-def test_a_purge_in_a_cluster_requires_a_choice_only_if_two_replicas_have_restarted(
-    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, restarted: str
+@pytest.mark.parametrize(("ids", "code"), [("abC", 0), ("aBC", 7), ("Abc", 7), ("bac", 7)])
+@pytest.mark.each_value
+def test_a_purge_in_a_cluster_requires_a_choice_unless_the_leader_and_a_replica_are_the_same(
+    nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, ids: str, code: int
 ) -> None:
     """Such a purge cannot be told from a restore after which others refilled the stream."""
     from mpqueue.forward.nats_servers import Servers
 
     open_queue().put_many(FIVE)
-    with mock.patch.object(Servers, "ids", set("abc")):
+    with mock.patch.object(Servers, "ids", list("abc")):
         forward_once(nats.url, "--create")
     nats.call(lambda js: js.purge_stream("mpq"))
-    with mock.patch.object(Servers, "ids", {n.upper() if n in restarted else n for n in "abc"}):
-        text = forward_once(nats.url, code=7 if restarted == "ab" else 0)
-    assert ("--acked resend" if restarted == "ab" else "0 resent, 0 lost") in text
+    with mock.patch.object(Servers, "ids", list(ids)):
+        text = forward_once(nats.url, code=code)
+    assert ("--acked resend" if code else "0 resent, 0 lost") in text
 
 
 @pytest.mark.usefixtures("clustered")

@@ -188,7 +188,41 @@ def test_the_request_for_a_choice_names_the_gap_and_the_event(
     open_queue().put_many(FIVE)
     forward_once(nats.url, "--create")
     restart_without(nats, 3)
-    for reason in ("the server has restarted", "an earlier run asked for --acked"):
+    for reason in ("the server has restarted", "an earlier run could not rule out a loss"):
         text = forward_once(nats.url, code=7)
         assert "has a gap after item 2 (stream sequence 2)" in text
         assert f"because {reason}" in text
+
+
+@pytest.mark.usefixtures("clustered")
+@pytest.mark.each_value
+@pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.parametrize(("before", "after", "code"), [(3, 0, 0), (1, 0, 7), (1, 2, 7)])
+def test_messages_that_a_new_leader_lacks_must_have_been_consumed(
+    nats: Nats,
+    open_queue: OpenQueue,
+    forward_once: ForwardOnce,
+    retention: str,
+    before: int,
+    after: int,
+    code: int,
+) -> None:
+    async def consume_and_remove_three(js: Any) -> None:
+        reader = await js.pull_subscribe(subject, "reader")
+        for count in before, after:
+            for _ in range(count):
+                await (await reader.fetch(timeout=60))[0].ack_sync(60)
+            await js.purge_stream("mpq", seq=4)
+
+    q, ids = open_queue(), "mpqueue.forward.nats_servers.Servers.ids"
+    subject = f"mpq.spool.{q.uuid}"
+    create_stream(nats, retention=retention, subjects=[subject])
+    q.put_many(FIVE + MORE)
+    with mock.patch(ids, list("abc")):
+        forward_once(nats.url)
+    nats.call(consume_and_remove_three, timeout=60)
+    with mock.patch(ids, list("bac")):
+        assert ("has a new leader" if code else "0 lost") in forward_once(nats.url, code=code)
+        if code:
+            assert "0 lost" in forward_once(nats.url, "--acked", "resend")
+            assert stored_bodies(nats) == {*FIVE, *MORE}

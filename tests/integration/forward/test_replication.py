@@ -149,7 +149,7 @@ def test_a_nats_replica_that_is_out_of_contact_does_not_count(idle_ns: int, ids:
     servers._replies = {name: (name, "2.15.0") for name in "abc"}
     peers = [{"name": "b", "current": True}, {"name": "c", "active": idle_ns, "lag": 3}]
     asyncio.run(servers.refresh(api.ClusterInfo.from_response({"leader": "a", "replicas": peers})))
-    assert servers.ids == set(ids)
+    assert servers.ids == list(ids)
 
 
 def test_forwarding_does_not_return_to_a_former_primary(

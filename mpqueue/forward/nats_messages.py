@@ -1,0 +1,107 @@
+"""Identify and read the messages that the NATS sink has published for one queue."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nats.js import errors as js_errors
+
+from mpqueue import _native
+from mpqueue._model.offset import Offset
+from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link
+from mpqueue.forward.nats_timeout import unless_stalled
+from mpqueue.forward.record import Record
+from mpqueue.forward.sink import SinkRefused
+
+HEADERS = "Mpq-Headers"
+AFTER = "Mpq-After"
+CONTIGUOUS = "Mpq-Whole"
+NO_OFFSET: Offset = (0, 0)
+
+
+class Messages:
+    """The messages of a queue's subject, read from the stream's leader."""
+
+    def __init__(self, client: Any, stream: str, subject: str, uuid: str, timeout_s: float) -> None:
+        self._client = client
+        self._stream = stream
+        self._subject = subject
+        self._uuid = uuid
+        self._timeout_s = timeout_s
+
+    async def get(self, **which: Any) -> Any:
+        """Return the message that the arguments of the client's `get_msg()` select, or None."""
+        try:
+            work = self._client.jsm(timeout=None).get_msg(self._stream, **which)
+            return await unless_stalled(self._client, work, self._timeout_s)
+        except js_errors.NotFoundError:
+            return None
+
+    async def next_link(self, seq: int) -> Link | None:
+        """Return the subject's first message at or after a sequence number."""
+        message = await self.get(seq=seq, subject=self._subject, next=True)
+        return (
+            None
+            if message is None
+            else Link(self._after(message), self.offset(message), message.seq)
+        )
+
+    async def recent_links(
+        self, last: Any, confirmed: Offset | None
+    ) -> tuple[dict[Offset, Offset], dict[Offset, int], Offset]:
+        """Read the subject's newest messages, in growing ranges that go back from `last`.
+
+        Reading stops after a range that contains the confirmed message or one with the `Mpq-Whole`
+        header, or when about `GAP_SEARCH_LIMIT` messages have been read.
+
+        Return three values: a map from each offset to the offset of its successor, a map from each
+        offset to its sequence number, and the highest offset with `Mpq-Whole`, or (0, 0).
+        """
+        links: dict[Offset, Offset] = {}
+        numbers: dict[Offset, int] = {}
+        contiguous = NO_OFFSET
+        seq, until, back = (last.seq, last.seq + 1, 64) if last else (0, 0, 0)
+        while seq < until and contiguous == NO_OFFSET and confirmed not in numbers:
+            at = seq
+            while at < until and (
+                message := await self.get(seq=at, subject=self._subject, next=True)
+            ):
+                offset = self.offset(message)
+                links[self._after(message)] = offset
+                numbers[offset] = max(message.seq, numbers.get(offset, 0))
+                if CONTIGUOUS in message.headers:
+                    contiguous = max(contiguous, offset)
+                at = message.seq + 1
+            if len(links) >= GAP_SEARCH_LIMIT:
+                break
+            seq, until, back = max(1, last.seq - back), seq, back * 4
+        return links, numbers, contiguous
+
+    async def is_at(self, record: Record, seq: int | None) -> bool:
+        """Return whether the stream stores the record under this sequence number."""
+        return bool(seq) and self.own_offset(await self.get(seq=seq)) == record.offset
+
+    def id_of(self, record: Record, salt: int) -> str:
+        """Return a message id for a record. Each value of `salt` gives a different id."""
+        (epoch, seq), body, _, enqueued_at = record
+        which = _native.xxh64(f"{self._subject}{enqueued_at:.3f}".encode()) ^ _native.xxh64(body)
+        return f"{self._uuid}:{epoch}:{seq}:{which ^ salt:x}"
+
+    def offset(self, message: Any) -> Offset:
+        """Return the offset in a message's id. Raise SinkRefused if this queue did not send it."""
+        uuid, *offset = (message.headers or {}).get("Nats-Msg-Id", "").split(":")
+        if uuid != self._uuid or len(offset) not in (2, 3):
+            raise SinkRefused(
+                f"subject {self._subject} has messages from another publisher; use another --name"
+            )
+        return int(offset[0]), int(offset[1])
+
+    def own_offset(self, message: Any) -> Offset | None:
+        """Return a message's offset, (0, 0) if it has another subject, or None for no message."""
+        if message is None:
+            return None
+        return self.offset(message) if message.subject == self._subject else NO_OFFSET
+
+    def _after(self, message: Any) -> Offset:
+        epoch, _, seq = message.headers[AFTER].partition(":")
+        return int(epoch), int(seq)
