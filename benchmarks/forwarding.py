@@ -8,15 +8,22 @@ alone and then replicated. Neither time includes creating the tables or the stre
 about two seconds before a queue first uses a replicated NATS stream. The forwarder's time includes
 connecting. So does that of the PostgreSQL client, for which connecting is expensive.
 
-A run takes less than two minutes on an idle machine.
+Every PostgreSQL run starts with empty tables, after a checkpoint, and with the standby up to date,
+so that no run pays for the previous one. These runs last three times as long as the others, because
+the time of an fsync varies widely, and connecting to two hosts takes up to 0.1 seconds.
+
+The benchmark takes about four minutes on an idle machine.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import os
 import shutil
 import sys
+import time
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
 from datetime import UTC, datetime
@@ -54,18 +61,34 @@ class _Forward(systems.System):
             sink = forward.open_sink(self._url, create=True, allow_weak=weak)
             forwarder = forward.Forwarder(queue, sink, batch=BATCH)
             forwarder.check()  # Creates the tables, or waits for the replicas of a stream.
+            os.sync()  # Otherwise the prefilled queue would be written to disk during the run.
             yield
             forwarder.run(once=True)
             yield
             assert forwarder.sent == count
 
 
+def _reset_postgres(servers: Sequence[Any]) -> None:
+    """Drop the tables and finish all background work. The first server is the primary."""
+    connect = load("psycopg").connect
+    with connect(servers[0].conninfo, autocommit=True) as primary:
+        primary.execute("DROP TABLE IF EXISTS mpq_message, mpq_source, direct, direct_offset")
+        primary.execute("CHECKPOINT")
+        (end,) = primary.execute("SELECT pg_current_wal_flush_lsn()").fetchone()
+    for server in servers[1:]:
+        with connect(server.conninfo, autocommit=True) as standby:
+            while standby.execute("SELECT 1 WHERE pg_last_wal_replay_lsn() < %s", [end]).rowcount:
+                time.sleep(0.01)
+            standby.execute("CHECKPOINT")
+
+
 class _ForwardToPostgres(_Forward):
-    """A forwarder that starts with empty tables, because a large index slows down inserts."""
+    def __init__(self, kind: str, url: str, servers: Sequence[Any]) -> None:
+        super().__init__(kind, url)
+        self._servers = servers
 
     def prepare(self, directory: Path) -> None:
-        with load("psycopg").connect(self._url) as connection:
-            connection.execute("DROP TABLE IF EXISTS mpq_message, mpq_source")
+        _reset_postgres(self._servers)
 
 
 class _Redis(systems.System):
@@ -94,20 +117,22 @@ class _Postgres(systems.System):
     name = "psycopg, COPY"
     package = "psycopg"
 
-    def __init__(self, url: str) -> None:
-        self._url = url
+    def __init__(self, url: str, servers: Sequence[Any]) -> None:
+        self._url, self._servers = url, servers
+
+    def prepare(self, directory: Path) -> None:
+        _reset_postgres(self._servers)
 
     def cycle(self, count: int) -> Iterator[None]:
         batches = _bodies(count)
         with load("psycopg").connect(self._url) as connection:
-            connection.execute("DROP TABLE IF EXISTS direct")
             connection.execute(
                 "CREATE TABLE direct (queue uuid, epoch bigint, seq bigint, payload bytea, "
                 "headers json, enqueued_at timestamptz, PRIMARY KEY (queue, epoch, seq))"
             )
-            connection.execute("DROP TABLE IF EXISTS direct_offset")
             connection.execute("CREATE TABLE direct_offset (seq bigint)")
             connection.execute("INSERT INTO direct_offset VALUES (0)")
+        os.sync()
         yield
         with load("psycopg").connect(self._url) as connection:
             number, queue, now = 0, uuid.uuid4(), datetime.now(UTC)
@@ -179,12 +204,15 @@ def _postgres_servers() -> Iterator[Contenders]:
     databases = load("databases")
     if databases.binaries() is None:
         return
+    # Use PostgreSQL's default. The small segments of the tests force a checkpoint in most runs.
+    databases.Server.wal_segment_mb = 16
     with _running(databases.Server(databases.binaries())) as server:
         url = f"postgresql:///postgres?host={server.data.parent}&user=tester"
-        yield "postgres", _ForwardToPostgres("postgres", url), _Postgres(url)
+        yield "postgres", _ForwardToPostgres("postgres", url, [server]), _Postgres(url, [server])
     with _running(load("clusters").PostgresPair()) as pair:
         kind, url = "postgres-standby", f"{pair.url}?target_session_attrs=read-write"
-        yield kind, _ForwardToPostgres(kind, url), _Postgres(url)
+        servers = [node.server for node in reversed(pair.nodes)]
+        yield kind, _ForwardToPostgres(kind, url, servers), _Postgres(url, servers)
 
 
 def _nats_servers() -> Iterator[Contenders]:
@@ -215,8 +243,10 @@ def measure(options: harness.Options) -> Sequence[harness.Report]:
     with contextlib.closing(_servers()) as servers:
         for kind, forwarder, peer in servers:
             contenders = harness.available(forwarder, peer)
+            seconds = options.seconds * (3 if isinstance(peer, _Postgres) else 1)
+            scaled = dataclasses.replace(options, seconds=seconds)
             # The forwarder's time to connect would make its own calibration choose short runs.
-            rows = harness.interleave(contenders, options, producers=0, consumers=0, reference=peer)
+            rows = harness.interleave(contenders, scaled, producers=0, consumers=0, reference=peer)
             report = harness.Report(f"{kind}: batches of {BATCH}, 256 bytes per item", rows)
             ours = contenders[0].name
             report.ratio(f"forward/{kind}", f"forward / {peer.name}", ours, peer.name)

@@ -44,6 +44,8 @@ def absent(reason: str) -> None:
 class Server:
     """A PostgreSQL server. Call kill() and then start() to simulate a crash and recovery."""
 
+    wal_segment_mb = 1  # For a server with a port. Small segments make a standby start faster.
+
     def __init__(self, bin_dir: Path, port: int = 0, primary: Server | None = None) -> None:
         """Start a server. It also listens on `port` and is a standby of `primary`, if given."""
         self._bin_dir = bin_dir
@@ -62,7 +64,7 @@ class Server:
         if primary is not None:
             program, words = "pg_basebackup", ["-d", primary.conninfo, "-RN", "-c", "fast"]
         elif port:
-            words += ["--auth-host", "scram-sha-256", "--wal-segsize", "1"]
+            words += ["--auth-host", "scram-sha-256", "--wal-segsize", str(self.wal_segment_mb)]
         made = subprocess.run(
             [bin_dir / program, "-D", self.data, *words],
             cwd=self._directory,
