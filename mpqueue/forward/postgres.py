@@ -68,7 +68,7 @@ from mpqueue.forward.postgres_hosts import (
     identify,
     read_timeline,
 )
-from mpqueue.forward.postgres_receipt import after_write, is_former_primary, renew
+from mpqueue.forward.postgres_receipt import ROWS_LIMIT, after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     IN_DOUBT,
@@ -186,9 +186,11 @@ _PARTITIONS = (
     "to_json(coalesce(pg_get_expr(relpartbound, oid), ''))), chr(10)), '') FROM pg_class "
     f"WHERE relkind <> 'p' AND oid = ANY ({_TREE}))"
 )
-_CONSTRAINT = (
-    "SELECT coalesce(pg_get_partition_constraintdef(%(oid)s::oid), 'true') "
-    "WHERE pg_relation_size(%(oid)s::oid) > 0"
+# Lists the constraints of the given partitions, or for NULL, of the default ones and their parts.
+_CONSTRAINTS = (
+    "SELECT coalesce(pg_get_partition_constraintdef(part), 'true') FROM unnest(coalesce(%s::oid[], "
+    "ARRAY(SELECT DISTINCT relid::oid FROM pg_partitioned_table, pg_partition_tree(partdefid) "
+    f"WHERE partrelid = ANY ({_TREE})))) AS part WHERE pg_relation_size(part) > 0"
 )
 # The text of a partition's bounds depends on these settings.
 _FIXED_FORMAT = "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'"
@@ -229,6 +231,7 @@ _BODY_MAX = (1 << 30) - (1 << 20)
 
 _NON_ROW_ERRORS = re.compile("0[38ABFLPZ]|2200H|2[4568BD]|3[4BDF]|4[02]|5[3578]|72|F0|HV|XX")
 """SQLSTATEs for server, session, schema and sequence errors. Any other may be caused by a row."""
+_OVERFLOWS = ("22001", "22003", "22008")  # A string, number or time does not fit its type.
 _NOWHERE = "/dev/null/nowhere"
 _REFUSALS = (
     "authentication failed",
@@ -413,7 +416,7 @@ class PostgresTables:
         identity += self._server.cluster.encode()
         timeline, empty = read_timeline(self._session), oldest is None
         receipt, replaced = renew(
-            self.receipt, identity, listing, last[1], empty, timeline, self._has_rows
+            self.receipt, identity, listing, last[1], empty, timeline, self._count_rows
         )
         self._resends_everything = False  # A former primary keeps its sink offset.
         if is_former_primary(self.receipt, receipt) and not self._acked():
@@ -425,16 +428,18 @@ class PostgresTables:
         self.receipt = receipt
         return replaced
 
-    def _has_rows(self, partition: int) -> bool:
-        """Return whether the partition with this OID may have rows of this queue."""
-        if not (found := self._session.execute(_CONSTRAINT, {"oid": partition}).fetchone()):
-            return False
-        # Select by the bounds, because the user may have no privileges on the partition itself.
-        rows = f"mpq_message WHERE queue = '{self._queue}' AND ({as_text(found[0])})"
+    def _count_rows(self, partitions: list[int] | None, until: int) -> int:
+        """Count this queue's rows in some partitions, as `postgres_receipt.renew` describes."""
+        if self._plain or not (found := list(self._session.execute(_CONSTRAINTS, [partitions]))):
+            return 0
+        # Select by the bounds, because the user may have no privileges on the partitions.
+        bounds = " OR ".join(as_text(each) for (each,) in found)
+        rows = f"mpq_message WHERE queue = '{self._queue}' AND seq <= {until} AND ({bounds})"
+        query = f"SELECT count(*) FROM (SELECT FROM {rows} LIMIT {ROWS_LIMIT}) AS found"
         try:
-            return bool(self._session.execute(f"SELECT FROM {rows} LIMIT 1").rowcount)
+            return int(self._session.execute(query).fetchone()[0])
         except errors.InsufficientPrivilege:
-            return not self._options.allow_weak
+            return 0 if self._options.allow_weak else ROWS_LIMIT
 
     @property
     def _repair_key(self) -> uuid.UUID:
@@ -536,6 +541,7 @@ class PostgresTables:
                             # cause, and the error propagates.
                             self._copy([], set())
                             self._check_tables()
+                        self._check_overflow(batch[0], error)
                         raise RecordRefused(_line(error)) from error
 
     def close(self) -> None:
@@ -564,10 +570,30 @@ class PostgresTables:
                 bounds = [self._queue, *batch[0].offset, *batch[-1].offset]
                 stored = set(self._session.execute(f"SELECT epoch, seq {_IN_RANGE}", bounds))
             if absent := [record for record in batch if record.offset not in stored]:
-                reasons = self._try_insert(absent)
+                reasons = self._find_rejected(absent)
         return [reasons.get(record.offset) for record in batch]
 
-    def _try_insert(self, batch: Sequence[Record]) -> dict[Offset, str]:
+    def _find_rejected(self, batch: Sequence[Record]) -> dict[Offset, str]:
+        if error := self._try_insert(batch):
+            if half := len(batch) // 2:
+                return self._find_rejected(batch[:half]) | self._find_rejected(batch[half:])
+            if error.diag.source_function != "ExecFindPartition":  # A reader dropped the partition.
+                self._check_overflow(batch[0], error)
+                return {batch[0].offset: f"{_line(error)} (a reader may already have this item)"}
+        return {}
+
+    def _check_overflow(self, record: Record, error: psycopg.Error) -> None:
+        """Raise SinkUnavailable for an overflow that also occurs without the record's contents."""
+        if error.sqlstate in _OVERFLOWS:
+            control = self._try_insert([record._replace(body=b"", headers={})])
+            if control and control.sqlstate == error.sqlstate:
+                raise SinkUnavailable(
+                    f"{_line(error)}, even for an empty item; widen the column that overflows, "
+                    "which is an extra column of mpq_message or one that a trigger writes"
+                ) from error
+
+    def _try_insert(self, batch: Sequence[Record]) -> psycopg.Error | None:
+        """Insert rows and roll back. Return the error if a row may have caused it."""
         # Sending the original batch may have needed more than the timeout. See `pacer`.
         seconds = self.write_timeout + sum(map(len, map(_BODY, batch))) / _SLOWEST_BYTES_PER_S
         try:
@@ -579,11 +605,8 @@ class PostgresTables:
             self._conceal(error)
             if not error.sqlstate or _NON_ROW_ERRORS.match(error.sqlstate):
                 raise
-            if half := len(batch) // 2:
-                return self._try_insert(batch[:half]) | self._try_insert(batch[half:])
-            if error.diag.source_function != "ExecFindPartition":  # A reader dropped the partition.
-                return {batch[0].offset: f"{_line(error)} (a reader may already have this item)"}
-        return {}
+            return error
+        return None
 
     def _conceal(self, error: psycopg.Error) -> None:
         """Replace the server's message about decrypted rows, because it can quote them."""

@@ -1,13 +1,13 @@
 """Distinguish a partition that was replaced from partitions that were added or dropped.
 
 Only two changes are known to be safe: adding new tables as partitions, and dropping one partition.
-Any other change counts as a replacement. After a drop, so does a new partition that may take the
-place of a dropped one:
+Any other change counts as a replacement, unless the table is drained and so has no rows to lose.
+After a drop that may have removed rows, so does any sign that those rows are being restored:
 
-- It already has rows of the queue. The sink writes only to partitions that it has checked, so
-  another program has copied those rows.
-- It has the bounds of the last dropped partition, or its range precedes that of an older partition.
-  This detects a restore that has not loaded its rows yet. Only the start of a range is compared.
+- A partition that can receive them, which is a new or a default one, has more rows of the queue
+  than the sink can have written to it. The sink writes only to partitions that it has checked.
+- A new partition has the bounds of the last dropped one, or its range precedes that of an older
+  one. This detects a restore that has not loaded its rows yet. Only the start of a range counts.
 
 A partition is identified by the OID of its file, which changes if the partition is truncated or
 rewritten. An unpartitioned table counts as its own only partition.
@@ -16,8 +16,7 @@ The receipt has no room for a list of partitions, so it holds the highest OID an
 OIDs, of the hashes of the bounds, and of a checksum of both. If one partition is dropped, the sums
 decrease by its three values, and the checksum confirms that nothing else has changed. The summary
 keeps the dropped bounds until the next drop, because a check can take place between the two steps
-of a restore. Those bounds also show that the table may be empty only because of the drop, and not
-because readers have deleted its rows.
+of a restore.
 """
 
 from __future__ import annotations
@@ -32,41 +31,39 @@ _SUMMARY = struct.Struct(">I4H")  # The highest OID, the dropped bounds and the 
 _MODULUS = 1 << 16
 
 
-def has_dropped_rows(summary: int) -> bool:
-    """Return whether a partition that may have had rows was dropped since the last replacement."""
-    return bool(_SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))[1])
-
-
 def compare_partitions(
-    summary: int, listing: bytes, drained: bool, has_rows: Callable[[int], bool]
+    summary: int, listing: bytes, drained: bool, has_copies: Callable[[list[int], bool], bool]
 ) -> tuple[int, bool]:
     """Return a new 96-bit summary, and whether a replaced partition may have lost unread rows.
 
     `listing` has a line for each partition, with the OIDs of the table, its file and its parent,
-    and the bounds. `drained` is true if readers had deleted all of the queue's rows when `summary`
-    was made. `has_rows` returns whether the table with a given OID has rows of the queue.
+    and the bounds. `drained` is true if the table has had no rows of the queue since `summary` was
+    made. `has_copies` returns whether another program may have inserted rows of the queue. It
+    receives the OIDs of the new partitions, and whether the drop happened after `summary` was made.
     """
     highest, dropped, *before = _SUMMARY.unpack(summary.to_bytes(_SUMMARY.size))
     fields = (line.partition(b") TO (")[0].split(maxsplit=3) for line in listing.splitlines())
     lines = [(int(table), int(file), parent, bounds) for table, file, parent, bounds in fields]
     hashes = {file: _native.xxh64(bounds) % (_MODULUS - 1) + 1 for _, file, _, bounds in lines}
     kept = {oid: bounds for oid, bounds in hashes.items() if oid <= highest}
-    added = {bounds for oid, bounds in hashes.items() if oid > highest}
+    # A partition of a drained table can get a new file without counting as a new partition.
+    added = {file: table for table, file, _, _ in lines if (table if drained else file) > highest}
     gone = [(old - new) % _MODULUS for old, new in zip(before, _sums(kept), strict=True)]
-    replaced = dropped in added
-    if any(gone) and not drained:
+    replaced = dropped in map(hashes.get, added)
+    if just_dropped := any(gone) and not drained:
         oid, dropped, _ = gone
-        rewritten = any(table <= highest < file for table, file, _, _ in lines)
-        replaced |= rewritten or gone != _sums({oid: dropped}) or dropped in added
-    if dropped and added and not replaced:
-        old = sorted((parent, _start(bounds)) for _, file, parent, bounds in lines if file in kept)
-        last = dict(old)  # The start of each parent's last range.
-        replaced = any(
-            () < _start(bounds) < last.get(parent, ()) or has_rows(table)
-            for table, file, parent, bounds in lines
-            if file not in kept
+        rewritten = any(table <= highest for table in added.values())
+        replaced |= rewritten or gone != _sums({oid: dropped}) or dropped in map(hashes.get, added)
+    if dropped and not replaced:
+        starts = sorted((parent, _start(bounds), file) for _, file, parent, bounds in lines)
+        last = {parent: start for parent, start, file in starts if file not in added}
+        gained = [-each % _MODULUS for each in gone]
+        replaced = (
+            any(() < at < last.get(parent, ()) for parent, at, file in starts if file in added)
+            or gained == _sums({gained[0]: gained[1]})  # An old table was attached.
+            or has_copies(list(added.values()), just_dropped)
         )
-    if replaced or drained:
+    if replaced or (drained and not dropped):
         highest = dropped = 0
     # Otherwise keep the highest OID even if its partition was dropped, so that a table that was
     # created before that partition is not mistaken for a new one.

@@ -10,7 +10,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from mpqueue import _native
-from mpqueue.forward.postgres_partitions import compare_partitions, has_dropped_rows
+from mpqueue.forward.postgres_partitions import compare_partitions
+
+ROWS_LIMIT = 1 << 20
+"""The number of rows at which counting stops. It exceeds any count that a receipt can hold."""
+_SEQ_MODULUS = 1 << 27  # This is far more than the sink can write between two checks.
 
 
 class Receipt(NamedTuple):
@@ -18,8 +22,13 @@ class Receipt(NamedTuple):
 
     table: int
     """A nonzero 32-bit hash that identifies mpq_message."""
-    drained: int = 0
-    """The sequence number of the sink offset if the queue had no rows left, or else 0."""
+    checked: int = 0
+    """The sequence number of the sink offset at the last check, modulo _SEQ_MODULUS."""
+    default_rows: int = 0
+    """The number of the queue's rows up to that offset in default partitions. Readers can only
+    lower it, and the sink writes only after that offset, so an increase reveals a restore."""
+    occupied: int = 0
+    """0 if the queue had no rows at the last check and has sent none since, or else 1."""
     timeline: int = 0
     """The server's timeline, at most 65,535, or 0 if it is unknown."""
     partitions: int = 0
@@ -27,15 +36,18 @@ class Receipt(NamedTuple):
 
     def pack(self) -> int:
         """Return the receipt as one integer."""
-        return self.table | self.drained << 32 | self.timeline << 80 | self.partitions << 96
+        rows = self.checked | self.default_rows << 27 | self.occupied << 47
+        return self.table | rows << 32 | self.timeline << 80 | self.partitions << 96
 
     @classmethod
     def unpack(cls, receipt: int) -> Receipt:
         """Return the fields of a receipt or of its bitwise complement."""
         rest, table = divmod(max(receipt, ~receipt), 1 << 32)
-        rest, drained = divmod(rest, 1 << 48)
+        rest, checked = divmod(rest, _SEQ_MODULUS)
+        rest, default_rows = divmod(rest, ROWS_LIMIT)
+        rest, occupied = divmod(rest, 2)
         partitions, timeline = divmod(rest, 1 << 16)
-        return cls(table, drained, timeline, partitions)
+        return cls(table, checked, default_rows, occupied, timeline, partitions)
 
 
 def renew(
@@ -45,21 +57,32 @@ def renew(
     seq: int,
     empty: bool,
     timeline: int = 0,
-    has_rows: Callable[[int], bool] = lambda partition: False,
+    count_rows: Callable[[list[int] | None, int], int] = lambda partitions, until: 0,
 ) -> tuple[int, bool]:
     """Return a new receipt, and whether unread rows may have been lost since the previous one.
 
     `listing` describes the partitions, `seq` is the sequence number of the sink offset, and `empty`
     is true if the table has none of the queue's rows. If `previous` is 0, nothing is checked.
-    See `compare_partitions` for `has_rows`.
+    `count_rows` counts the queue's rows up to a sequence number, in the partitions with the given
+    OIDs or, for None, in the default partitions.
     """
     saved, table = Receipt.unpack(previous), _native.xxh64(identity) >> 32 or 1
     if foreign := saved.table != table:
         saved = Receipt(table)
-    drained = previous > 0 and saved.drained == seq and not has_dropped_rows(saved.partitions)
-    drained &= empty  # Rows that reappear in a drained table come from a restore.
-    partitions, replaced = compare_partitions(saved.partitions, listing, drained, has_rows)
-    receipt = Receipt(table, max(0, seq) if empty else 0, min(timeline, 0xFFFF), partitions)
+    advance, rows = (seq - saved.checked) % _SEQ_MODULUS, count_rows(None, seq)
+
+    def has_copies(added: list[int], just_dropped: bool) -> bool:
+        # If the first rows of a default partition appear together with a drop, even those that were
+        # sent since the last check may have come from the dropped partition.
+        until = seq if just_dropped and not saved.default_rows else seq - advance
+        grown = rows > saved.default_rows and count_rows(None, until) > saved.default_rows
+        return grown or bool(added and count_rows(added, seq))
+
+    # Rows that reappear in a drained table come from a restore.
+    drained = previous > 0 and empty and not (saved.occupied or advance)
+    partitions, replaced = compare_partitions(saved.partitions, listing, drained, has_copies)
+    counts = seq % _SEQ_MODULUS, min(rows, ROWS_LIMIT - 1), not empty
+    receipt = Receipt(table, *counts, min(timeline, 0xFFFF), partitions)
     return receipt.pack(), bool(previous) and (foreign or replaced)
 
 
@@ -71,4 +94,4 @@ def is_former_primary(previous: int, receipt: int) -> bool:
 
 def after_write(receipt: int) -> int:
     """Return the receipt for the same table after rows have been added."""
-    return Receipt.unpack(receipt)._replace(drained=0).pack()
+    return Receipt.unpack(receipt)._replace(occupied=1).pack()

@@ -48,6 +48,11 @@ from mpqueue.forward import history
 from mpqueue.forward.record import Source
 from mpqueue.forward.sink import Sink, SinkError, SinkRefused
 
+_UNKNOWN_OFFSET = (
+    "Either another writer has moved the sink offset (a copy of this queue, an XADD to the Redis "
+    "stream, or an edit of mpq_source in PostgreSQL), or this queue is an old copy or has lost its "
+    "`forward` file"
+)
 _START_OVER = (
     "Forward under another --name, or to another file for a file sink. Add --acked resend to send "
     "the acked items there too, or --acked skip to send only the queued items"
@@ -370,9 +375,7 @@ class Prober:
     def _validate(self, last: Offset, explained: bool) -> None:
         stats = self._queue.stats()
         if last[0] > stats.epoch:
-            reason = (
-                "from a later epoch (a copy of this queue uses the sink, or this is an old copy)"
-            )
+            reason = "from a later epoch"
         elif last >= (stats.epoch, stats.next_seq):
             reason = "beyond the newest item of this queue"
         elif not explained and history.oldest_queued(self._queue) <= position_of(last):
@@ -381,14 +384,13 @@ class Prober:
             return
         raise SinkRefused(
             f"{self._queue.path}: the sink has item {last[0]}:{last[1]}, which is {reason}. "
-            f"{_START_OVER}"
+            f"{_UNKNOWN_OFFSET}. {_START_OVER}"
         )
 
     def _never_sent(self, offset: Offset) -> SinkRefused:
         return SinkRefused(
             f"{self._queue.path}: the sink has item {offset[0]}:{offset[1]}, but this queue "
-            "never sent that item. The queue was replaced by an older copy, or its `forward` file "
-            f"was deleted. The items stay queued. {_START_OVER}"
+            f"never sent that item. {_UNKNOWN_OFFSET}. The items stay queued. {_START_OVER}"
         )
 
 

@@ -123,7 +123,7 @@ class RedisStream:
             self._check_writable()
             self._script = self._client.script_load(_ADD).encode()
         except FAILURES as error:
-            raise sink_error(error, self._primary.reached) from None
+            raise sink_error(error, self._primary.reached, self._key) from None
 
     def last_offset(self) -> Offset | None:
         """Implement `Sink.last_offset`."""
@@ -140,7 +140,7 @@ class RedisStream:
                 self._receipt = Receipt(server=self._server if repaired else 0)
                 self._last_id, self._in_doubt = _NO_ID, False
                 return None
-            raise sink_error(error, self._primary.reached) from None
+            raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = _last_id(found)
         return last
 
@@ -170,7 +170,7 @@ class RedisStream:
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise SinkChanged(str(error)) from None
-            raise sink_error(error, self._primary.reached) from None
+            raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = name
         seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted
         self._receipt = self._receipt._replace(seq=seq, added=added)
@@ -219,7 +219,7 @@ class RedisStream:
         except errors.ResponseError as error:
             if "Invalid stream ID" in str(error):
                 return
-            failure = sink_error(error, reached=True)
+            failure = sink_error(error, reached=True, key=self._key)
             with suppress(*FAILURES):  # A server that rejects writes can still reveal a loss.
                 found = self._client.exists(self._key) and self._client.xinfo_stream(self._key)
                 failure._with_offset(_offset(_last_id(found)) if found else None)

@@ -45,7 +45,7 @@ _OPTIONS = re.compile(
 )
 """The valid URL options. The client does not validate option values until it connects."""
 
-_REFUSALS = ("WRONGTYPE", "NOAUTH", "WRONGPASS", "DB index")
+_REFUSALS = ("NOAUTH", "WRONGPASS", "DB index")
 _DENIED = (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
 
 
@@ -244,7 +244,7 @@ def _sentinel_error(address: str, error: Exception, reached: bool) -> SinkError:
     return sink_error(error, reached)
 
 
-def sink_error(error: BaseException, reached: bool) -> SinkError:
+def sink_error(error: BaseException, reached: bool, key: str = "the stream's key") -> SinkError:
     """Translate an exception of the client. `reached` is true if the URL has worked before."""
     if isinstance(error, errors.RedisClusterException) and error.__cause__:
         error = error.__cause__
@@ -255,6 +255,11 @@ def sink_error(error: BaseException, reached: bool) -> SinkError:
         return SinkUnavailable(
             "the primary rejects writes because it has fewer working replicas than "
             "min-replicas-to-write; start a replica or lower that setting"
+        )
+    if text.startswith("WRONGTYPE"):
+        return SinkRefused(
+            f"another program has stored a value that is not a stream at {key} (WRONGTYPE); RENAME "
+            "or delete that key, and run the forwarder again to resend the acked items"
         )
     if "HELLO must be called" in text or text.startswith("Authentication required"):
         return LoginFailed("the server requires a password; add :PASSWORD@ before the URL's host")

@@ -60,7 +60,7 @@ def test_redis_key_of_the_wrong_type_is_refused(
 ) -> None:
     with redis.client() as client:
         client.set(f"mpq:spool:{q.uuid}", "no stream")
-    assert "WRONGTYPE" in forward_once(redis.url, code=7)
+    assert f"not a stream at mpq:spool:{q.uuid} (WRONGTYPE)" in forward_once(redis.url, code=7)
 
 
 def test_redis_settings_are_checked_without_the_config_command(

@@ -64,6 +64,37 @@ def test_an_exhausted_sequence_dead_letters_nothing(schema: Schema) -> None:
     assert (len(q), len(q.dead)) == (1, 0)
 
 
+@pytest.mark.parametrize(
+    ("value", "code", "queued_and_dead"),
+    [
+        ("DEFAULT nextval('large')", 74, (2, 0)),
+        ("GENERATED ALWAYS AS (seq + 32767) STORED", 74, (2, 0)),
+        ("GENERATED ALWAYS AS (length(payload) * 10000) STORED", 9, (0, 1)),
+        ("GENERATED ALWAYS AS (encode(payload, 'escape')::int) STORED", 9, (0, 1)),
+    ],
+)
+def test_an_overflow_dead_letters_only_an_item_that_causes_it(
+    schema: Schema, forward_once: ForwardOnce, value: str, code: int, queued_and_dead: object
+) -> None:
+    q, url, client = schema
+    client.execute(f"CREATE SEQUENCE large START 32768; ALTER TABLE mpq_message ADD n int2 {value}")
+    q.put_many([b"99999", b"1"])
+    assert "out of range" in forward_once(url, "--retry-timeout=0s", code=code)
+    assert (len(q), len(q.dead)) == queued_and_dead
+
+
+@pytest.mark.parametrize("queued", [0, 2])
+def test_an_edited_sink_offset_is_named_as_a_cause(
+    schema: Schema, forward_once: ForwardOnce, queued: int
+) -> None:
+    q, url, client = schema
+    q.put(b"1")
+    forward_once(url)
+    q.put_many([b"x"] * queued)
+    client.execute("UPDATE mpq_source SET next_seq = next_seq + 1")
+    assert "an edit of mpq_source" in forward_once(url, code=7)
+
+
 def add(name: str, start: object, end: object) -> str:
     return f"CREATE TABLE {name} PARTITION OF mpq_message FOR VALUES FROM ({start}) TO ({end});"
 
@@ -99,6 +130,56 @@ def test_a_partition_that_replaces_a_dropped_one_requires_a_choice(
     assert ("may have been replaced" in text) == bool(code)
     forward_once(url, "--acked=skip")
     forward_once(url)
+
+
+DEFAULT = "CREATE TABLE rest PARTITION OF mpq_message DEFAULT"
+NESTED = f"{DEFAULT} PARTITION BY RANGE (seq);" + add("leaf", 0, 99).replace("mpq_message", "rest")
+RESTORE = "INSERT INTO mpq_message TABLE dump"
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("default", [DEFAULT, NESTED], ids=["plain", "nested"])
+@pytest.mark.parametrize("start", [0, 3], ids=["empty", "occupied"])
+@pytest.mark.parametrize("later", [False, True])
+def test_loading_a_dump_into_the_default_partition_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce, default: str, start: int, later: bool
+) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", start, 5) + add("b", 5, 10) + default)
+    q.put_many([b"x"] * 9)
+    forward_once(url)
+    client.execute("CREATE TABLE dump AS TABLE b LIMIT 1; DROP TABLE b")
+    if later:
+        q.put(b"The sink's own rows in the default partition need no choice.")
+        forward_once(url)
+    client.execute(RESTORE)
+    assert "may have been replaced" in forward_once(url, code=7)
+    forward_once(url, "--acked=resend")
+    forward_once(url)
+    assert client.execute("SELECT DISTINCT seq FROM mpq_message").rowcount == 9 + later
+
+
+def test_a_dump_of_rows_that_no_check_has_seen_requires_a_choice(
+    schema: Schema, forward_once: ForwardOnce
+) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", 0, 5) + DEFAULT)
+    q.put_many([b"1", b"2"])
+    with mock.patch.object(Reconciler, "verify", side_effect=SinkRefused("stopped")):
+        forward_once(url, code=7)
+    client.execute(f"CREATE TABLE dump AS TABLE a LIMIT 1; DROP TABLE a; {RESTORE}")
+    assert "may have been replaced" in forward_once(url, code=7)
+
+
+def test_a_table_can_be_drained_after_a_drop(schema: Schema, forward_once: ForwardOnce) -> None:
+    q, url, client = schema
+    partition(client, "seq", add("a", 0, 5) + add("b", 5, 10) + add("c", 10, 20))
+    q.put_many([b"x"] * 15)
+    harmless = [f"{verb} mpq_message" for verb in ("DELETE FROM", "VACUUM FULL", "TRUNCATE")]
+    for step in "DROP TABLE a", *harmless, "DROP TABLE b, c", add("a", 0, 5):
+        forward_once(url)
+        client.execute(step)
+    assert "may have been replaced" in forward_once(url, code=7)
 
 
 def test_time_partitions_can_be_rotated_but_not_restored(
