@@ -100,7 +100,7 @@ _REPAIR = (
     "INSERT INTO mpq_source (queue, name, host) VALUES (%s, '(repair)', %s) "
     "ON CONFLICT (queue) DO UPDATE SET host = EXCLUDED.host"
 )
-_COLUMNS = "mpq_message (queue, epoch, seq, payload, headers, enqueued_at)"
+_COLUMNS = "mpq_message (queue, epoch, seq, enqueued_at, headers, payload)"
 _COPY = f"COPY {_COLUMNS} FROM STDIN (FORMAT BINARY); ".encode()
 _IN_RANGE = "FROM mpq_message WHERE queue = %s AND (epoch, seq) BETWEEN (%s, %s) AND (%s, %s)"
 _PLAIN = (
@@ -220,8 +220,7 @@ _PLAIN_FILE = "pg_relation_filenode('mpq_message')"  # A cheaper _ALL_FILES for 
 _BEGIN = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _END = b"\xff\xff"
 _BEGIN_OF_ROW = struct.Struct(">hi16siqi")  # The prefix shared by all rows of an epoch.
-_SEQ_AND_SIZE = struct.Struct(">qi")
-_END_OF_ROW = struct.Struct(">iiq")
+_MIDDLE_OF_ROW = struct.Struct(">qiqii")  # From seq to the length of the payload, without headers.
 _NULL = -1  # The field length that represents NULL.
 _EPOCH_S = 946_684_800
 _CHUNK = 256
@@ -674,9 +673,8 @@ class PostgresTables:
         return copy.wait_committed()
 
     def _rows(self, batch: Sequence[Record]) -> bytes:
-        middle, end = _SEQ_AND_SIZE.pack, _END_OF_ROW.pack
+        pack = _MIDDLE_OF_ROW.pack
         parts: list[bytes] = []
-        add = parts.extend
         newest, begin = -1, b""
         for (epoch, seq), body, headers, enqueued_at in batch:
             if epoch != newest:
@@ -684,10 +682,10 @@ class PostgresTables:
             when = int((enqueued_at - _EPOCH_S) * 1e6)
             if headers:
                 text = json.dumps(dict(headers)).encode()
-                last = struct.pack(">i", len(text)) + text + struct.pack(">iq", 8, when)
+                middle = struct.pack(">qiqi", seq, 8, when, len(text))
+                parts += begin, middle, text, len(body).to_bytes(4), body
             else:
-                last = end(_NULL, 8, when)
-            add((begin, middle(seq, len(body)), body, last))
+                parts += begin, pack(seq, 8, when, _NULL, len(body)), body
         return b"".join(parts)
 
     def _stored_offsets(self, batch: Sequence[Record]) -> set[Offset]:
