@@ -48,6 +48,7 @@ from mpqueue.forward.sink import (
     SinkError,
     SinkLost,
     SinkUnavailable,
+    WriteConflict,
 )
 
 # Lost records can be resent only while the queue keeps them, so a loss must be detected soon.
@@ -518,6 +519,7 @@ class Forwarder:
         """
         if self._pacer.is_limiting:  # The whole batch can take much longer than the timeout.
             self._heartbeat()
+        offered = reconciler.ledger.end
         reconciler.offer(records)
         try:
             accepted = self._pacer.write(records)
@@ -526,7 +528,10 @@ class Forwarder:
         except RecordRefused as error:
             self._note_refusal(records[0], str(error))
             return 0
-        except SinkUnavailable:
+        except SinkUnavailable as error:
+            if isinstance(error, WriteConflict):
+                # This batch must not explain a sink offset that another writer has moved.
+                reconciler.withdraw_after(offered)
             self._writes_failing = True
             raise
         reconciler.confirm(records[accepted - 1].offset)

@@ -74,10 +74,10 @@ from mpqueue.forward.sink import (
     IN_DOUBT,
     LoginFailed,
     RecordRefused,
-    SinkChanged,
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
+    WriteConflict,
 )
 from mpqueue.forward.url import check
 from mpqueue.forward.watchdog import Watchdog
@@ -632,7 +632,7 @@ class PostgresTables:
             if error.sqlstate == _FOUND_UNSAFE or _MOVED in str(error):
                 self._check_tables()
             if _MOVED in str(error):
-                raise SinkChanged(_MOVED) from error
+                raise WriteConflict(_MOVED) from error
             if error.sqlstate == _FOUND_DISCARDED:
                 raise SinkRefused(
                     "a trigger discards rows of mpq_message; make the trigger RAISE, or pass "

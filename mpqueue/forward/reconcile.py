@@ -380,6 +380,13 @@ class Reconciler(Prober):
         self._file.apply(Change(position_of(offset) - 1, position_of(offset)))
         self._file.save(self._file.state)
 
+    def withdraw_after(self, position: Position) -> None:
+        """Remove the records after `position` from the ledger, because none of them was stored."""
+        if position < self.ledger.end:
+            self._file.apply(Change(position, self.ledger.end))
+            self._file.save(self._file.state)
+            self._file.sync_or_discard_journal()
+
     def note_rejected(self, seq: int) -> None:
         """Durably record that the sink rejected the item `seq`, and that the item is still queued.
 

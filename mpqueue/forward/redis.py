@@ -36,6 +36,7 @@ from mpqueue.forward.sink import (
     SinkOptions,
     SinkRefused,
     SinkUnavailable,
+    WriteConflict,
 )
 
 _OVERHEAD = 1 << 16
@@ -169,7 +170,7 @@ class RedisStream:
             raise SinkUnavailable("the server did not respond within --timeout") from None
         except FAILURES as error:
             if "the stream ends at" in str(error):
-                raise SinkChanged(str(error)) from None
+                raise WriteConflict(str(error)) from None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = name
         seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted

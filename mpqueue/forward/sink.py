@@ -79,6 +79,10 @@ class SinkChanged(SinkUnavailable):
     """
 
 
+class WriteConflict(SinkChanged):
+    """The sink has changed, and has stored no record of the batch for that reason."""
+
+
 class SinkRefused(SinkError):
     """The sink is misconfigured or does not match the queue. Retrying will not help."""
 

@@ -748,3 +748,24 @@ def test_a_switch_to_another_sink_and_back_does_not_hide_an_emptied_table(
     assert "may have been replaced" in forward_once(url, code=7)
     choice = "--acked=resend" if emptied else "--acked=skip"
     assert f"{emptied:d} resent, 0 lost" in forward_once(url, choice)
+
+
+@pytest.mark.parametrize("kind", ["redis", "postgres"])
+def test_another_writer_cannot_make_a_running_forwarder_skip_an_item(
+    schema: Schema, redis: Redis, forward_once: ForwardOnce, kind: str
+) -> None:
+    def between() -> None:
+        if running.sent == 1 and not len(q):
+            client.execute("UPDATE mpq_source SET next_seq = next_seq + 1")
+            with redis.client() as other:
+                other.xadd(f"mpq:spool:{q.uuid}", {"d": "foreign"})
+            q.put_many([b"2", b"3"])
+
+    q, url, client = schema
+    url = redis.url if kind == "redis" else url
+    q.put(b"1")
+    running = Forwarder(q, open_sink(url), on_warning=len)
+    with pytest.raises(SinkRefused, match="another writer"):
+        running.run(once=True, heartbeat=between)
+    assert "another writer" in forward_once(url, code=7)
+    assert len(q) == 2
