@@ -37,6 +37,7 @@ class FieldCipher:
         # Use the codec name "reason". The authentication tag covers the name, so an encrypted
         # reason cannot be passed off as a body.
         self._reasons: _Bound[Any] = _Bound("reason", Bytes(), ring, key_state[0])
+        self._writer, self._uuid = self._reasons, key_state[0]
 
     def encrypt_key(self, key: bytes) -> bytes:
         """Return the stored form of a deduplication key, which is 16 bytes longer."""
@@ -57,7 +58,10 @@ class FieldCipher:
         if reason in _FIXED_REASONS:
             return reason
         data = reason.encode("utf-8", "backslashreplace")[:REASON_MAX]
-        return PREFIX + base64.b64encode(self._reasons.encrypt(data)).decode()
+        # Consumers are not restarted for a key rotation, so use the key file's current key.
+        if (ring := self._writer._ring.reloaded()) != self._writer._ring:
+            self._writer = _Bound("reason", Bytes(), ring, self._uuid)
+        return PREFIX + base64.b64encode(self._writer.encrypt(data)).decode()
 
     def decrypt_reason(self, stored: str) -> str:
         """Return the decrypted reason, or UNREADABLE if decryption fails.

@@ -100,21 +100,21 @@ class KeyRing(_Unpicklable):
 
     def _find(self, id: int) -> _Secret | None:
         """Return key `id`, which may have been added to the key file since the file was read."""
-        if id not in self._keys and (key := self._reread().get(id)):
+        if id not in self._keys and (key := self.reloaded()._keys.get(id)):
             self._keys.setdefault(id, key)
         return self._keys.get(id)
 
-    def _reread(self) -> dict[int, _Secret]:
-        """Return the keys that are now in the key file, or the known keys if it is unreadable."""
+    def reloaded(self) -> KeyRing:
+        """Return the keys that are now in the key file, or this ring if it is unreadable."""
         if os.path.isfile(self._file):  # Opening a pipe could block.
             with contextlib.suppress(OSError, ValueError):
-                return read_keys(self._file)._keys
-        return self._keys
+                return read_keys(self._file)
+        return self
 
     def require_current(self) -> None:
         """Raise KeyMismatch if the current key has been removed from the key file."""
         if self._file and (now := time.monotonic()) - self._checked_at >= _FILE_CHECK_S:
-            if self._reread().get(self.current) != self._keys[self.current]:
+            if self.reloaded()._keys.get(self.current) != self._keys[self.current]:
                 raise KeyMismatch(
                     f"{self._file}: this process encrypts with key {self.current}, which is no "
                     "longer in the file, so the item was not put. Restart the process to use the "

@@ -95,3 +95,21 @@ def test_a_producer_does_not_encrypt_with_a_removed_key(
         with q.consumer() as consumer:
             consumer.reserve().dead_letter("A consumer needs no restart.")
         assert (len(q), len(q.dead)) == (1, 1)
+
+
+@pytest.mark.parametrize("removed", [False, True])
+def test_a_reason_is_encrypted_with_the_current_key_of_the_file(
+    spool: Path, tmp_path: Path, removed: bool
+) -> None:
+    keys, old, new = tmp_path / "keys", f"1 {OLD.hex()}\n", ADDED["correct"]
+    keys.write_text(old)
+    with mpqueue.Queue(spool, codec=Aes(key_file=keys)) as q, q.consumer() as consumer:
+        keys.write_text(old + new)
+        with mpqueue.Queue(spool, codec=Aes(key_file=keys)) as producer:
+            producer.put_many([b"a", b"b"])
+        for text in new if removed else old + new, "":  # An editor may empty the file briefly.
+            keys.write_text(text)
+            consumer.reserve().dead_letter("why")
+    keys.write_text(new)
+    with mpqueue.Queue(spool, codec=Aes(key_file=keys)) as q:
+        assert [letter.reason for letter in q.dead] == ["why", "why"]
