@@ -6,6 +6,7 @@ asyncio tasks or executor calls running. The job must not be acked in that case.
 
 from __future__ import annotations
 
+import copy
 import inspect
 import signal
 from collections import deque
@@ -17,6 +18,7 @@ from multiprocessing.pool import AsyncResult
 from multiprocessing.process import BaseProcess
 from subprocess import CompletedProcess, Popen
 from threading import Thread
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from mpqueue._util import child_status, uncommitted
@@ -31,6 +33,10 @@ TASK_WAIT_SECONDS = 10.0
 
 # The modules whose iterators do their work only when they are consumed, such as `map`.
 _LAZY_MODULES = ("builtins", "itertools", "multiprocessing.pool")
+# Iterators over built-in containers do no work, although their elements may.
+_CONTAINER_ITERATORS = tuple(
+    type(iter(each)) for each in ([0], (), {0}, {0: 0}, {0: 0}.values(), reversed([0]))
+)
 
 # The set that collects the asyncio tasks of the current job. A task inherits this variable from its
 # creator. If a background task that is older than the job starts another task, the new task is
@@ -70,6 +76,8 @@ def _find_work(result: object) -> list[object]:
             values.extend(value.values())
         elif issubclass(kind, list | tuple | set | frozenset):
             values.extend(value)
+        elif kind in _CONTAINER_ITERATORS:
+            values.extend(copy.copy(value))
         elif _is_work(value, kind):
             work.append(value)
         elif status := _exit_status(value, kind):
@@ -96,6 +104,8 @@ def _is_asyncio_process(kind: type) -> bool:
 
 
 def _is_work(value: Any, kind: type) -> bool:
+    if kind is GeneratorType:
+        return value.gi_frame is not None
     if issubclass(kind, Iterator | AsyncIterator) and kind.__module__ in _LAZY_MODULES:
         return True
     if issubclass(kind, Popen):

@@ -229,3 +229,11 @@ def test_a_kept_task_fails_only_the_job_that_started_it(rig: Rig, own_loop: bool
     rig.put("bad", "good")
     assert run(rig, (lambda value: asyncio.run(handle(value))) if own_loop else handle).done == 1
     assert b"bad" in rig.dead()[0].body
+
+
+def test_an_iterator_without_pending_work_is_accepted(rig: Rig) -> None:
+    finished = (each for each in "a")
+    results = {"harmless": [iter(list(finished)), iter({1: 2}), finished], "": iter([KeyError()])}
+    rig.put(*results)
+    assert run(rig, lambda value: results[value[2]]).done == 1
+    assert "KeyError" in rig.dead()[1].reason
