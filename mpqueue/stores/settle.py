@@ -183,6 +183,9 @@ class SettleMixin(InFlight[T], Generic[T]):
         explicit = delay is not None
         if delay is None:
             delay = attempts.backoff(queue, item.attempts)
+        check_delay(delay)
+        if counted and attempts.exhausted(queue, item.attempts):
+            delay = 0  # The item becomes a dead letter now.
         ops: list[Op] = []
         if delay:
             delayed = entries.delayed(item._entry, delay)
@@ -264,7 +267,6 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
-        check_delay(delay)
         self._nack(item, delay, None, counted=False)
 
     @defer_signals()
@@ -302,7 +304,10 @@ class SettleMixin(InFlight[T], Generic[T]):
             FlushFailed: The commit failed, and its outcome is unknown.
         """
         _checked(item)._rejected = True
-        self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(item.attempts)})
+        # An explicit requeue always allows at least one more attempt.
+        limit = self.queue.max_attempts
+        count = item.attempts if limit is None else min(item.attempts, limit - 1)
+        self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(count)})
         with self._lock:
             self.queue._counters["moved_items"] += 1
 

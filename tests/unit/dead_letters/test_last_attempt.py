@@ -1,8 +1,9 @@
-"""An item leaves the queue when its last attempt fails, without waiting for another reserve."""
+"""An item on its last attempt becomes a dead letter only through its own failure."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -10,15 +11,22 @@ from conftest import OpenQueue
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
-@pytest.mark.parametrize("kind", ["item", "batch", "store"])
-@pytest.mark.parametrize("nacks", [False, True])
-def test_a_loop_until_empty_ends(open_queue: OpenQueue, kind: str, nacks: bool) -> None:
-    q = StoreQueue(MemoryStore(), max_attempts=2) if kind == "store" else open_queue(max_attempts=2)
-    q.put(b"fails")
-    with q, q.consumer() as c:
-        for _ in range(2):
-            assert not q.empty()
-            with suppress(ValueError), c.reserve_buffer(9) if kind == "batch" else c.reserve() as x:
-                x.nack() if nacks else int("fails")
-        assert q.empty() and q.join(0)
-        assert [(letter.reason, letter.attempts) for letter in q.dead] == [("attempts", 2)]
+@pytest.fixture(params=["file", "store"])
+def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
+    is_file = request.param == "file"
+    with open_queue(max_attempts=1) if is_file else StoreQueue(MemoryStore(), max_attempts=1) as q:
+        q.put(b"job")
+        yield q
+
+
+def test_a_nack_ignores_its_delay(q: Any) -> None:
+    with q.consumer() as c:
+        c.reserve().nack(3600)
+        assert (len(q), len(q.dead)) == (0, 1)
+
+
+def test_a_requeue_allows_another_attempt(q: Any) -> None:
+    with q.consumer() as c:
+        c.requeue(c.reserve())
+        with c.reserve(0) as item:
+            assert (item.attempts, len(q.dead)) == (1, 0)
