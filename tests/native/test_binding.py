@@ -39,7 +39,8 @@ def test_the_api_under_sanitizers(build: Path, tmp_path: Path) -> None:
         f"LD_PRELOAD={run('cc', '-print-file-name=libasan.so').strip()}",
         "ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:malloc_context_size=2",
         "PYTHONMALLOC=malloc",
-        f"PYTHONPATH={tmp_path}",
+        f"PYTHONPATH={tmp_path}:{TESTS / 'support'}",
+        "PYTEST_PLUGINS=quiet_fork",
         *(sys.executable, "-P"),
     )
     if run(*python, "-c", "import mpqueue._native as m; print(m.__file__)").strip() != module:
