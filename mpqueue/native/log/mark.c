@@ -56,7 +56,9 @@ struct mpq_mark mpq_mark_decode(uint64_t state)
 
 uint64_t mpq_mark_held(uint16_t attempts, bool confirmed, uint64_t due)
 {
-    const uint64_t units = confirmed ? mpq_min64((due >> MPQ_MARK_DUE_SHIFT) + 1, DUE_MAX) : 0;
+    /* Round up, but keep a due time that is already rounded. Recovery can store one again. */
+    const uint64_t rounded = due == 0 ? 1 : ((due - 1) >> MPQ_MARK_DUE_SHIFT) + 1;
+    const uint64_t units = confirmed ? mpq_min64(rounded, DUE_MAX) : 0;
     return encode(MPQ_MARK_HELD, units << ATTEMPTS_BITS | attempts);
 }
 

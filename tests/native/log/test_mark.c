@@ -39,7 +39,8 @@ static void marks_keep_their_values_and_their_meaning(void)
         const uint64_t state = mpq_mark_held(attempts, confirmed, due);
         const struct mpq_mark mark = mpq_mark_decode(state);
         CHECK(mark.attempts == attempts && mark.confirmed == confirmed && mark.number == 0);
-        CHECK(confirmed && due != 0 ? mark.due - due <= DUE_UNIT : mark.due == 0);
+        CHECK(confirmed && due != 0 ? mark.due - due < DUE_UNIT : mark.due == 0);
+        CHECK_EQ(mpq_mark_held(attempts, confirmed, mark.due), state);
         check_errors(state, random_bits(52), true);
         check_errors(MPQ_STATE(random_bits(56), MPQ_MARK_DELAYED), random_bits(52), true);
         const uint64_t number = 1 + random_bits(51);
