@@ -558,7 +558,10 @@ class Tasks(FastTasks):
         """Nack an item whose job was canceled, as `with item:` does. Keep others in flight."""
         if unwinding.job_canceled():
             with suppress(MpqueueError, OSError):  # Do not mask the cancellation.
-                item.nack(reason=type(sys.exception()).__name__)
+                if blame.is_shutdown_since(sys.exception(), item._signals):
+                    item.release()
+                else:
+                    item.nack(reason=type(sys.exception()).__name__)
         self._keep_in_flight([item])
 
     def _keep_in_flight(self, items: list[Any]) -> None:

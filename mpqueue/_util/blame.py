@@ -10,12 +10,18 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from mpqueue._native import cancellation_is_shutdown, interrupts
-from mpqueue._util import log
+from mpqueue._native import interrupts, is_shutdown, signals_handled
+from mpqueue._util import log, task_groups
 from mpqueue._util.call_stack import running_loop
 from mpqueue.exceptions import StaleItem
 
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
+
+
+def is_shutdown_since(error: object, signals: int) -> bool:
+    """Apply the rule of is_shutdown_since() in native/python/checks/interrupts.h."""
+    canceled = not isinstance(error, Exception | SystemExit)
+    return (canceled and signals_handled() != signals) or is_shutdown(error)
 
 
 def is_shared(error: object, depth: int = 0) -> bool:
@@ -41,6 +47,8 @@ def is_shared(error: object, depth: int = 0) -> bool:
     # group cancels all of its tasks when one of them fails.
     asyncio: Any = sys.modules["asyncio"]
     this = asyncio.current_task(loop)
+    if task_groups.is_aborting(this):  # The other tasks may have ended already.
+        return True
     return any(task.cancelling() for task in asyncio.all_tasks(loop) if task is not this)
 
 
@@ -52,7 +60,7 @@ def report_exit(path: object, error: object) -> None:
     """
     if not isinstance(error, SystemExit) or error.code or "_mpqueue_reported" in vars(error):
         return
-    if not (interrupts() or cancellation_is_shutdown()):
+    if not (interrupts() or is_shutdown_since(None, 0)):
         vars(error)["_mpqueue_reported"] = True
         log.warn(
             "%s: sys.exit() was called before an item was acked, so the item stays queued. If it "

@@ -14,6 +14,12 @@ import sys
 from typing import Any
 
 
+def is_aborting(task: Any) -> bool:
+    """Return whether `task` belongs to a TaskGroup that has canceled all of its tasks."""
+    callbacks = getattr(task, "_callbacks", None) or ()
+    return any(getattr(getattr(call, "__self__", None), "_aborting", 0) for call, _ in callbacks)
+
+
 def repair() -> None:
     """Install the correction if asyncio is imported and needs it. Call this before each job."""
     module = sys.modules.get("asyncio.taskgroups") if sys.version_info < (3, 13) else None

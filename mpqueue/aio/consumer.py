@@ -21,7 +21,8 @@ from typing_extensions import TypeVar
 from mpqueue._core.consumer import Consumer, Item
 from mpqueue._core.iteration import LoopState
 from mpqueue._core.queue import Queue
-from mpqueue._native import is_shutdown
+from mpqueue._native import is_shutdown, signals_handled
+from mpqueue._util.blame import is_shutdown_since
 from mpqueue.aio.executor import CloseJob, ThreadPool, deadline_of, next_wait
 from mpqueue.aio.throttle import RESERVES_PER_ITERATION, Throttle
 from mpqueue.exceptions import Closed, ConsumerBusy, Corrupt, Sealed
@@ -64,6 +65,7 @@ class AsyncConsumer(Generic[T]):
         self._options = options
         self._consumer: Consumer[T] | None = None
         self._closing = False
+        self._signals = signals_handled()
         self._shutdown = threading.Event()
         self._close_job: CloseJob | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -117,7 +119,8 @@ class AsyncConsumer(Generic[T]):
         if self._threads.forked():
             return
         self._closing = True
-        if is_shutdown(sys.exception()):
+        error = sys.exception()
+        if is_shutdown(None) if error is None else is_shutdown_since(error, self._signals):
             self._shutdown.set()
         while self._waiters:
             future, _ = self._waiters.popitem(last=False)

@@ -15,6 +15,7 @@ from typing_extensions import TypeVar
 from mpqueue._core.iteration import IterationMixin, ack_on_read
 from mpqueue._core.stdlib_compat import check_timeout
 from mpqueue._native import is_shutdown
+from mpqueue._util import blame
 from mpqueue._util.interrupts import defer_signals
 from mpqueue.exceptions import NoSpace, Sealed
 from mpqueue.stores import attempts, isolation
@@ -558,7 +559,8 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             for seq, delivery in self._in_flight.items():
                 if not delivery.attempts or delivery.committing:
                     continue
-                if stopping or not delivery.started:
+                signaled = error is not None and blame.is_shutdown_since(error, delivery.signals)
+                if stopping or signaled or not delivery.started:
                     self._refund(seq)
                 # On a normal close, record that the attempt has failed. If an exception is closing
                 # the consumer, record nothing, so that the next consumer treats it like a crash.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Self
 
 from typing_extensions import TypeVar
@@ -13,7 +13,7 @@ from typing_extensions import TypeVar
 from mpqueue import stores
 from mpqueue._core import retries
 from mpqueue._model import extension, layout
-from mpqueue._native import cancellation_is_shutdown, interrupts, is_shutdown
+from mpqueue._native import interrupts, signals_handled
 from mpqueue._util import blame, uncommitted
 from mpqueue._util.call_stack import task_cancellations
 from mpqueue._util.yield_check import refuse_yield
@@ -36,6 +36,7 @@ class Delivery:
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
+    signals: int = field(default_factory=signals_handled)
     read_id: object = None  # The latest result of `retries.record_read()` for the item.
     key: bytes = b""  # The stored deduplication key, if `read_id` is set.
     # The item is being committed, so lease expiry and rewind() must skip it.
@@ -67,6 +68,7 @@ class StoreItem(Generic[T]):
         # The value of uncommitted.puts_started() at the delivery, first read or `with` statement.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
+        self._signals = signals_handled()
         self._exceptions = 0 if delivery is None else self._count_exceptions()
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
         self._blocks = 0  # The number of open `with` blocks. Only the outermost one acks.
@@ -278,7 +280,8 @@ class StoreItem(Generic[T]):
             if self._blocks:
                 return
             canceled = task_cancellations() > self._cancellations
-            if (canceled and cancellation_is_shutdown()) or interrupts() > self._interrupts:
+            stopping = canceled and blame.is_shutdown_since(None, self._signals)
+            if stopping or interrupts() > self._interrupts:
                 # The block caught Ctrl-C or a cancellation, so its work may be unfinished. Return
                 # the item without counting an attempt.
                 self._unreserve()
@@ -306,7 +309,7 @@ class StoreItem(Generic[T]):
             if self._consumer._holds(self):
                 self._consumer._abandon(self)
             self._settled = True
-        elif is_shutdown(error):
+        elif blame.is_shutdown_since(error, self._signals):
             self._unreserve()
             blame.report_exit(self._consumer.queue.path, error)
         elif self._consumer._holds(self):

@@ -106,8 +106,8 @@ static PyMethodDef functions[] = {
     {"is_shutdown", module_is_shutdown, METH_O,
      "Return whether an exception indicates an orderly shutdown, as mpqueue.Item defines it.\n"
      "For None, return whether asyncio.run() is stopping in an orderly way."},
-    {"cancellation_is_shutdown", module_cancellation_is_shutdown, METH_NOARGS,
-     "Return whether asyncio.run() is stopping or the program has handled SIGINT or SIGTERM."},
+    {"signals_handled", module_signals_handled, METH_NOARGS,
+     "Return how often the program has handled SIGINT or SIGTERM without an exception."},
     {"count_put", module_count_put, METH_NOARGS,
      "Count a put that has started but will finish later, as in a batch or an AsyncQueue.\n"
      "Return the number of such puts so far."},

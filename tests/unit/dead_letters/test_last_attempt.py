@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from conftest import OpenQueue
+from conftest import OpenQueue, RunPython
 from mpqueue.stores import MemoryStore, StoreQueue
 
 
@@ -30,3 +31,70 @@ def test_a_requeue_allows_another_attempt(q: Any) -> None:
         c.requeue(c.reserve())
         with c.reserve(0) as item:
             assert (item.attempts, len(q.dead)) == (1, 0)
+
+
+def test_a_failing_sibling_does_not_dead_letter_an_item(q: Any) -> None:
+    async def job(item: Any) -> None:
+        with item:
+            if item.body == b"bad":
+                raise ValueError
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0)  # The parent task handles its own cancellation first.
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as group:
+            for item in c.reserve_many(2):
+                group.create_task(job(item))
+            await asyncio.Event().wait()
+
+    q.put(b"bad")
+    with q.consumer() as c, pytest.raises(ExceptionGroup):
+        asyncio.run(main())
+    assert (len(q), [letter.body for letter in q.dead]) == (1, [b"bad"])
+
+
+@pytest.mark.parametrize(
+    "case",
+    ["item", "batch", "task", "close", "async close", "store item", "store task", "store close"],
+)
+def test_a_signal_refunds_one_cancellation(spool: Any, run_python: RunPython, case: str) -> None:
+    script = """
+        import asyncio, contextlib, mpqueue, signal, sys
+        from mpqueue.aio import AsyncQueue
+        from mpqueue.stores import MemoryStore, StoreQueue
+
+        case, kept = sys.argv[2], []
+        if "store" in case:
+            q = StoreQueue(MemoryStore(), max_attempts=1)
+        else:
+            q = mpqueue.Queue(sys.argv[1], max_attempts=1)
+
+        async def job(stop):
+            async with contextlib.AsyncExitStack() as stack:
+                if "task" in case:
+                    q.get_nowait()
+                    stack.callback(q.task_done)
+                elif "async" in case:
+                    c = await stack.enter_async_context(AsyncQueue(q).consumer())
+                    kept.append((item := await c.reserve(0), item.body))
+                else:
+                    c = stack.enter_context(q.consumer())
+                    kept.append(c.reserve_buffer(1, timeout=0) if "batch" in case else c.reserve(0))
+                    kept[-1].body if "close" in case else stack.enter_context(kept[-1])
+                stop()
+                await asyncio.Event().wait()
+
+        async def main():
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: task.cancel())
+            for stop in (lambda: signal.raise_signal(signal.SIGTERM), lambda: task.cancel()):
+                await asyncio.wait([task := asyncio.create_task(job(stop))])
+                assert task.cancelled(), task
+
+        q.put(b"job")
+        asyncio.run(main())
+        assert "task" in case or q.consumer().reserve(0.05) is None
+        assert (len(q), len(q.dead)) == (0, 1)
+    """
+    run_python(script, spool, case)

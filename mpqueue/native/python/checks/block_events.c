@@ -66,10 +66,10 @@ struct block_events block_events(struct state *state)
     return (struct block_events){cancellations, interrupts_count(), puts_started};
 }
 
-int block_is_unfinished(struct state *state, struct block_events before)
+int block_is_unfinished(struct state *state, struct block_events before, unsigned signals)
 {
     const bool canceled = task_cancellations(state) > before.cancellations;
-    if (interrupts_count() > before.interrupts || (canceled && cancellation_is_shutdown()))
+    if (interrupts_count() > before.interrupts || (canceled && is_shutdown_since(NULL, signals)))
         return BLOCK_INTERRUPTED;
     if (canceled)
         return BLOCK_CANCELED;

@@ -14,7 +14,7 @@ enum { BLOCK_INTERRUPTED = 1, BLOCK_CANCELED };
 /* Returns 0 if the block may ack. Returns BLOCK_INTERRUPTED if it caught a request to shut down,
  * and BLOCK_CANCELED if it caught another cancellation, which counts as a failed attempt. Returns
  * -1 with an exception set if a put is unfinished. */
-int block_is_unfinished(struct state *state, struct block_events before);
+int block_is_unfinished(struct state *state, struct block_events before, unsigned signals);
 /* The number of Batch.append() calls and asynchronous puts that this process has started. */
 extern unsigned long long puts_started;
 /* Returns -1 with an exception set if the caller has started a put since `puts_started` had the

@@ -5,8 +5,8 @@
  *
  * I1. Every signal is passed on, so the application behaves as it would without this file.
  * I2. Only the main thread can wrap an existing Python handler. If another thread comes first, it
- *     installs a C handler that only sets `signaled`. That happens at most once for each signal,
- *     so handlers that pass signals on cannot form a cycle. */
+ *     installs a C handler that only increments `signals_handled`. That happens at most once for
+ *     each signal, so handlers that pass signals on cannot form a cycle. */
 #include "python/checks/interrupts.h"
 
 #include "python/support/error.h"
@@ -14,17 +14,16 @@
 #include "python/checks/shutdown.h"
 
 #include <signal.h>
-#include <stdatomic.h>
 
 static atomic_uint received;
-static atomic_bool signaled;
+atomic_uint signals_handled;
 static atomic_bool watching; /* whether the main thread has wrapped the handlers */
 static _Thread_local pid_t tried_in; /* the process in which this thread has called watch() */
 static void (*_Atomic next_handler[2])(int); /* indexed by `number == SIGTERM` */
 
 static void note_signal(int number)
 {
-    atomic_store(&signaled, true);
+    atomic_fetch_add(&signals_handled, 1);
     next_handler[number == SIGTERM](number);
 }
 
@@ -77,14 +76,17 @@ unsigned interrupts_count(void)
     return LIKELY(count == 0) || is_main_thread() ? count : 0;
 }
 
-bool cancellation_is_shutdown(void)
+bool is_shutdown_since(PyObject *error, unsigned signals)
 {
-    return atomic_load(&signaled) || is_shutdown(NULL);
+    return (atomic_load(&signals_handled) != signals &&
+            !PyErr_GivenExceptionMatches(error, PyExc_Exception) &&
+            !PyErr_GivenExceptionMatches(error, PyExc_SystemExit)) ||
+           is_shutdown(error);
 }
 
-PyObject *module_cancellation_is_shutdown(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
+PyObject *module_signals_handled(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(ignored))
 {
-    return PyBool_FromLong(cancellation_is_shutdown());
+    return PyLong_FromUnsignedLong(atomic_load(&signals_handled));
 }
 
 PyObject *module_note_signal(PyObject *Py_UNUSED(module), PyObject *interrupted)
@@ -92,7 +94,7 @@ PyObject *module_note_signal(PyObject *Py_UNUSED(module), PyObject *interrupted)
     if (interrupted == Py_True)
         atomic_fetch_add(&received, 1);
     else
-        atomic_store(&signaled, true);
+        atomic_fetch_add(&signals_handled, 1);
     Py_RETURN_NONE;
 }
 

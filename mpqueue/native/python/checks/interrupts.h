@@ -4,17 +4,23 @@
 
 #include "python/support/cpython.h"
 
+#include <stdatomic.h>
+
+/* How often the program has handled SIGINT or SIGTERM without an exception. */
+extern atomic_uint signals_handled;
+
 /* Starts counting the signals that interrupt the main thread (see interrupts.c). This may run
  * Python code, but it never raises. It is cheap enough to call for every item. */
 void interrupts_watch(void);
 /* Returns the number of signals that interrupts_watch() has counted, or 0 if the caller is not the
  * main thread. */
 unsigned interrupts_count(void);
-/* Returns whether a task that is canceled now is probably being canceled to stop the program:
- * asyncio.run() is stopping, or the program has handled SIGINT or SIGTERM without an exception. */
-bool cancellation_is_shutdown(void);
+/* Like is_shutdown(), but a cancellation also qualifies if `signals_handled` no longer equals
+ * `signals`, its value at the delivery. One signal thus refunds at most one attempt of an item,
+ * even if the cancellation is a timeout. NULL stands for a cancellation that was caught. */
+bool is_shutdown_since(PyObject *error, unsigned signals);
 
-PyObject *module_cancellation_is_shutdown(PyObject *module, PyObject *ignored);
+PyObject *module_signals_handled(PyObject *module, PyObject *ignored);
 PyObject *module_note_signal(PyObject *module, PyObject *interrupted);
 PyObject *module_interrupts(PyObject *module, PyObject *ignored);
 

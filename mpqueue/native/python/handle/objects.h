@@ -96,6 +96,7 @@ struct item_object {
     /* The counts when the outermost block was entered. Until then, `puts` is the count at the first
      * read of the item, or at its delivery if it is unread. */
     struct block_events entered;
+    unsigned signals; /* the value of `signals_handled` at the delivery */
     char settled;
     char started; /* the application has read the item's content or entered its `with` block */
     char rejected; /* the caller tried to nack, release, requeue or dead-letter the item */

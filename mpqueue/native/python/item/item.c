@@ -13,6 +13,7 @@
 #include "python/support/state.h"
 #include "python/handle/handle.h"
 #include "python/handle/role.h"
+#include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
 #include "python/checks/yield_check.h"
 #include "python/item/ack.h"
@@ -143,6 +144,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->rejected = self->started = 0;
     self->blocks = 0;
     self->entered = (struct block_events){.puts = puts_started};
+    self->signals = atomic_load(&signals_handled);
     item_link(self);
     if (UNLIKELY(consumer->typed))
         ((struct typed_object *)self)->decode =
@@ -281,7 +283,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     if (PyTuple_Size(args) > 0 && PyTuple_GetItem(args, 0) != Py_None) {
         PyObject *kind = PyTuple_GetItem(args, 0);
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
-        const bool failed = !is_shutdown(value);
+        const bool failed = !is_shutdown_since(value, self->signals);
         /* Every exception other than an orderly shutdown counts as a failure. That includes
          * GeneratorExit and cancellation, because they can result from an error or a timeout while
          * the item is being processed. */
@@ -308,7 +310,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
     }
     if (UNLIKELY(self->blocks != 0))
         Py_RETURN_FALSE;
-    const int unfinished = block_is_unfinished(self->role->state, self->entered);
+    const int unfinished = block_is_unfinished(self->role->state, self->entered, self->signals);
     if (UNLIKELY(unfinished)) {
         (void)item_abandon(self, unfinished == BLOCK_CANCELED ? MPQ_CAUSE_UNKNOWN : MPQ_CAUSE_NONE);
         self->settled = 1;
@@ -661,6 +663,8 @@ static PyMemberDef item_members[] = {
     {"_blocks", T_UINT, offsetof(struct item_object, blocks), 0, "The number of open blocks."},
     {"_puts_started", T_ULONGLONG, offsetof(struct item_object, entered.puts), READONLY,
      "The value of puts_started() when the processing of the item began."},
+    {"_signals", T_UINT, offsetof(struct item_object, signals), READONLY,
+     "The value of signals_handled() at the delivery."},
     {"_acked", T_BOOL, offsetof(struct item_object, acked), READONLY, "Whether an ack succeeded."},
     {"_outputs", T_OBJECT_EX, offsetof(struct item_object, outputs), 0, "See mpqueue.pipeline."},
     {NULL, 0, 0, 0, NULL},
@@ -723,7 +727,8 @@ static PyType_Slot item_slots[] = {
      "- `KeyboardInterrupt`.\n"
      "- `SystemExit` with status 0, 130 or 143, unless it was raised while handling an error.\n"
      "- Cancellation by `asyncio.run()`, when it stops for one of these reasons or because its\n"
-     "  main coroutine has returned.\n\n"
+     "  main coroutine has returned.\n"
+     "- Any cancellation, if the program has handled SIGINT or SIGTERM since the delivery.\n\n"
      "Example::\n\n"
      "    for item in consumer:\n"
      "        with item:\n"

@@ -9,6 +9,7 @@
 #include "python/item/refund.h"
 
 #include "python/handle/role.h"
+#include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
 #include "python/item/reserved.h"
 
@@ -17,15 +18,15 @@ void items_refund(struct handle *handle)
     PyObject *error = PyErr_GetHandledException();
     const bool all = is_shutdown(error);
     const bool failed = error && error != Py_None;
-    Py_XDECREF(error);
     reserved_refund(handle, all, failed);
     /* Leave each Item's `settled` flag unset, so that a later ack raises ConsumerGone. */
     for (struct item_object *item = handle->items; item; item = item->next) {
         if (item->settled || role_check(item->role, NULL) != MPQ_OK)
             continue;
-        if (all || !item->started)
+        if (all || !item->started || (failed && is_shutdown_since(error, item->signals)))
             (void)!mpq_unreserve(item->role->consumer, item->seq, item->token, NULL);
         else if (failed)
             mpq_consumer_set_failed(item->role->consumer);
     }
+    Py_XDECREF(error);
 }

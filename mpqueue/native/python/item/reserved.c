@@ -11,6 +11,7 @@
 #include "python/support/error.h"
 #include "python/handle/role.h"
 #include "python/checks/block_events.h"
+#include "python/checks/interrupts.h"
 #include "python/checks/shutdown.h"
 #include "python/checks/yield_check.h"
 #include "python/item/body.h"
@@ -42,6 +43,7 @@ struct reserved_object *reserved_new(struct consumer_object *consumer, PyObject 
     if (self) {
         self->role = consumer->role;
         self->role->references++;
+        self->signals = atomic_load(&signals_handled);
         self->link = &self->role->handle->batches;
         if ((self->next = *self->link))
             self->next->link = &self->next;
@@ -474,7 +476,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         PyObject *value = PyTuple_Size(args) > 1 ? PyTuple_GetItem(args, 1) : NULL;
         if (!self->settled)
             exit_report(self->role, value);
-        const bool failed = !is_shutdown(value);
+        const bool failed = !is_shutdown_since(value, self->signals);
         PyObject *text = failed ? failure_text(self->role, PyTuple_GetItem(args, 0), value) : NULL;
         for (size_t i = 0; text && !self->settled && i < self->count; i++)
             if (!self->done || !self->done[i])
@@ -487,7 +489,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         Py_RETURN_FALSE;
     }
     const int unfinished =
-        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered);
+        self->settled ? 0 : block_is_unfinished(self->role->state, self->entered, self->signals);
     if (unfinished) {
         nack_remaining(self, unfinished == BLOCK_CANCELED ? OUTCOME_ABANDON : OUTCOME_RELEASE);
         return unfinished < 0 ? NULL : Py_NewRef(Py_False);
