@@ -30,7 +30,7 @@ from mpqueue._sinks import database
 from mpqueue._sinks.database import Connection, TransactionError, WeakDurability
 from mpqueue._util import log, uncommitted
 from mpqueue._util.yield_check import refuse_yield
-from mpqueue.exceptions import MpqueueError, Poisoned, StaleItem, UnsettledItem
+from mpqueue.exceptions import Poisoned, StaleItem, UnsettledItem
 from mpqueue.pipeline import _CHECK, _once_id, identity
 
 __all__ = ["Inbox", "TransactionError", "WeakDurability"]
@@ -72,10 +72,6 @@ def _require_in_flight(items: Iterable[Item[Any]]) -> None:
     """
     for item in items:
         if item.settled:
-            # The queue refuses this ack, but lengthens the lease of the newer delivery.
-            item._ack_refused = False
-            with contextlib.suppress(MpqueueError):
-                item.ack()
             raise TransactionError(
                 f"this delivery of item {item.seq} ended before the commit, so the transaction was "
                 "rolled back. If its lease expired, increase lease_timeout or call extend_lease()"
@@ -372,13 +368,11 @@ class Inbox:
         self._database.run_many(sql, [(item.seq, *self._key(item)) for item in fresh.values()])
 
     def _ack(self, item: Item[Any]) -> None:
-        try:
+        with contextlib.suppress(StaleItem):
             self._consumer.ack(item)
-        except StaleItem:
-            # The item will be redelivered, and its marker will then identify it as already
-            # processed.
-            return
-        self._record_ack(item)
+        # An item that was not acked needs its marker, which identifies it as already processed.
+        if item._acked:
+            self._record_ack(item)
 
     def _collect_enclosed(self) -> None:
         """Record the acks that outer blocks have made. A nacked item must keep its marker."""

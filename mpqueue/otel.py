@@ -255,7 +255,7 @@ class Traced:
             durable: Whether to flush the ack to disk before returning.
 
         Raises:
-            StaleItem: The reservation has ended, for example because the item was redelivered.
+            StaleItem: The item was already settled. A lost lease is only logged.
             ConsumerGone: The consumer is closed or belongs to the parent process.
             FlushFailed: The ack could not be written to disk.
         """
@@ -268,7 +268,7 @@ class Traced:
             item: A reserved item.
 
         Raises:
-            StaleItem: The reservation has ended, for example because the item was redelivered.
+            StaleItem: The item was already settled. A lost lease is only logged.
         """
         self._settle("nack", item, item.nack)
 

@@ -247,6 +247,9 @@ def forward(
                 pipeline.forward(item, bills, make_bill(item.value))
     """
     if item.settled:
+        if item._lost:  # The newer delivery makes the put, and this ack only logs a warning.
+            item.ack()
+            return
         raise StaleItem(
             f"cannot forward item {item.id}, because it is no longer in flight; nothing was put. "
             "To forward an item to several queues, make all of the calls inside `with item:`"

@@ -84,8 +84,7 @@ def _fail(consumer: Any, item: Any, choices: random.Random, scenario: Scenario) 
     """
     if scenario.uses("long_delays") and choices.random() < 0.2:
         seconds = choices.uniform(0.2, LONG_SECONDS)
-        with contextlib.suppress(*([mpqueue.StaleItem] if scenario.uses("leases") else [])):
-            item.nack(seconds)
+        item.nack(seconds)
         return seconds
     delay = None if scenario.uses("backoff") else 0  # The default backoff would outlast the storm.
     ways = [lambda: item.nack(delay), lambda: item.nack(delay, reason=payload.SECRET)]
@@ -137,14 +136,9 @@ def _settle(
         return
     for item in done:
         record("t", item)
-        try:
-            item.ack()
-        except mpqueue.StaleItem:
-            if not scenario.uses("leases"):
-                raise
-            record("e", item)
-        else:
-            record("k", item)
+        item.ack()
+        assert item._acked or scenario.uses("leases")
+        record("k" if item._acked else "e", item)
 
 
 def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:

@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self
 from typing_extensions import TypeVar
 
 from mpqueue._native import Item
-from mpqueue._util import log
 from mpqueue._util.loop_variable import is_loop_variable
-from mpqueue.exceptions import Sealed, UnsettledItem
+from mpqueue.exceptions import Sealed, StaleItem, UnsettledItem
 
 AckMode = Literal["manual", "on_read"]
 T = TypeVar("T", default=bytes)
@@ -48,7 +47,7 @@ class LoopState(Generic[T]):
         self._acked = self._expired = -1
         self._previous: Item[T] | None = None
         self._dropped: list[int] = []
-        self._finished = self._warned = False
+        self._finished = False
         # The timeout of each reserve. It is None until the caller asks for the next item while the
         # previous one is still unsettled. From then on, the loop wakes up periodically to check two
         # things: whether the caller has dropped an unsettled item, and whether the queue is sealed
@@ -115,13 +114,6 @@ class LoopState(Generic[T]):
                 "while its item waits for a task or thread. Take the next item only when a worker "
                 "is free, for example by acquiring a semaphore in the loop, or increase "
                 "lease_timeout. The items are still queued"
-            )
-        if item.seq in self._retried and expired and not self._warned:
-            self._warned = True
-            log.warn(
-                "%s: leases keep expiring and no item is being acked. If the jobs are slow, "
-                "increase lease_timeout or call item.extend_lease()",
-                self._path,
             )
         self._retried.add(item.seq)
 
@@ -227,6 +219,10 @@ def ack_on_read(item: Item[T]) -> Item[T]:
     _ = item.value
     try:
         item.ack()
+        if not item._acked:  # Returning the item would deliver it twice.
+            raise StaleItem(
+                f"item {item.seq} lost its lease while it was being decoded; increase lease_timeout"
+            )
         return item
     except BaseException as error:
         error.item = item  # type: ignore[attr-defined]

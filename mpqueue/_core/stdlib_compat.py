@@ -246,7 +246,6 @@ class StdlibMixin(Generic[T]):
             UnsettledItem: The caller is a generator or iterator that can yield between get() and
                 this call, so the item may not have been processed yet. Also raised if a `Batch`
                 that the caller appended to since get() is not committed. Nothing was acked.
-            StaleItem: An item was redelivered or moved after its lease expired.
             Closed: The queue is closed.
         """
         if tasks := self._tasks.get(getpid()):

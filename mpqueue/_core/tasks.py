@@ -534,7 +534,7 @@ class Tasks(FastTasks):
                         self._failed[item] = reason
                 outcomes["not acked", f"{reason}, and dead-lettering failed: {error}"] += 1
             else:
-                outcomes["dead-lettered", reason] += 1
+                outcomes["not acked" if item._lost else "dead-lettered", reason] += 1
         for (outcome, reason), number in outcomes.items():
             log.warn("%s: %s %s: %s", self._path, count(number, "item", "were"), outcome, reason)
 

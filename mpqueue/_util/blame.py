@@ -1,8 +1,8 @@
 """Decide whether the exception that ends a `with item:` block may have come from another item.
 
 Such a failure counts as a delivery attempt. If it was the item's last attempt, the item is retried
-with no other item in flight before it can become a dead letter. This module also reports a
-sys.exit() call that the item may have caused.
+with no other item in flight before it can become a dead letter. This module also reports
+deliveries that ended without progress, for example through sys.exit() or an expired lease.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any
 from mpqueue._native import interrupts, is_shutdown, signals_handled
 from mpqueue._util import log, task_groups
 from mpqueue._util.call_stack import running_loop
-from mpqueue.exceptions import StaleItem
 
+RELEASE_LOOP = 1000  # This many consecutive releases of one item are reported.
 _EXIT_STACKS = ("ExitStack.__exit__", "AsyncExitStack.__aexit__")
 
 
@@ -69,11 +69,33 @@ def report_exit(path: object, error: object) -> None:
         )
 
 
-def report_lost_lease(error: BaseException) -> None:
-    """Log the error of the ack at the end of a `with` block if it is StaleItem, or else raise it.
+def report_expiry(path: str, seq: int) -> None:
+    """Log that a lease has expired, which may be the only sign of a job that hangs."""
+    log.warn_rarely(
+        "%s: the lease of item %d expired, but its job may still occupy a worker. If the job is "
+        "slow, increase lease_timeout or call item.extend_lease(). If it hangs, give it a timeout "
+        "or set max_attempts",
+        path,
+        seq,
+    )
 
-    Raising StaleItem could stop the worker that is processing the newer delivery.
-    """
-    if type(error) is not StaleItem:
-        raise error
-    log.warn("a `with` block ended without an ack: %s", str(error))
+
+def report_lost_lease(path: str, seq: int) -> None:
+    """Log an attempt to settle a delivery that has lost its lease."""
+    log.warn(
+        "%s: a delivery of item %d ended without an ack or nack, because the item was redelivered "
+        "or moved after its lease expired. For slow jobs, increase lease_timeout",
+        path,
+        seq,
+    )
+
+
+def report_release_loop(path: str, seq: int) -> None:
+    """Log a loop of releases. It is not an error, because the loop may be waiting on purpose."""
+    log.warn_rarely(
+        "%s: item %d was released %d times in a row. A released item is delivered again first, so "
+        "later items are waiting. To let them go first, pass a delay to release()",
+        path,
+        seq,
+        RELEASE_LOOP,
+    )

@@ -6,7 +6,10 @@ if the application has not configured logging.
 """
 
 import sys
+import time
 import warnings
+
+_warned_at: dict[tuple[str, str], float] = {}
 
 
 def warn(message: str, *args: object) -> None:
@@ -14,6 +17,13 @@ def warn(message: str, *args: object) -> None:
     import logging
 
     logging.getLogger("mpqueue").warning(message, *args)
+
+
+def warn_rarely(message: str, path: str, *args: object) -> None:
+    """Log a warning at most once a minute for each queue."""
+    if (now := time.monotonic()) - _warned_at.get((message, path), -60) >= 60:
+        _warned_at[message, path] = now
+        warn(message, path, *args)
 
 
 def warn_if_configured(message: str, *args: object) -> None:

@@ -264,8 +264,10 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
             for item in filter(self._has, items):
                 delivery = self._in_flight[item.seq]
                 delivery.received = True
-                if queue.lease_timeout is not None:
-                    self._lease(item.seq, delivery, queue.lease_timeout)
+                self._begin_lease(item.seq, delivery)
+            expired, self._unreported_seq = self._unreported_seq, 0
+        if expired:
+            blame.report_expiry(queue.path, expired)
 
     def _attempt_writes(self, items: list[StoreItem[T]]) -> list[Op]:
         """Return the store operations that record the attempts of items about to be delivered.

@@ -52,6 +52,9 @@ class InFlight(Generic[T]):
         self._in_flight: dict[int, Delivery] = {}
         # The expired deliveries that are still valid. native/retry/lease.c states the rule.
         self._expired: dict[int, Delivery] = {}
+        self._expiries: dict[int, int] = {}  # How many deliveries each item has lost to expiry.
+        self._unreported_seq = 0  # An item whose expiry has not been logged yet, or 0.
+        self._released = (0, 0)  # The item that was released last, and how often in a row.
         self._isolation = Isolation(self._in_flight)
         # The seq of an item that is alone in flight on its last attempt, or 0. A crash is
         # attributed to that item.
@@ -134,6 +137,9 @@ class InFlight(Generic[T]):
             self._return(seq)
         self.queue._counters["expired_leases"] += 1
         self._expired[seq] = delivery
+        if delivery.received:  # The application has not given the item up.
+            delivery.expired, self._unreported_seq = True, seq
+            self._expiries[seq] = self._expiries.get(seq, 0) + 1
 
     def _resume(self, seq: int, delivery: Delivery | None, wait: bool = True) -> bool:
         """Return whether a delivery is valid, and put it back in flight if it has expired.
@@ -151,14 +157,14 @@ class InFlight(Generic[T]):
             self._returned.clear_rank(seq)
             self.queue._delays.discard(seq)
             self._in_flight[seq] = self._expired.pop(seq)
-            self._lease(seq, delivery, self.queue.lease_timeout or 0)
+            self._expiries[seq] -= 1
+            delivery.expired = False
+            self._begin_lease(seq, delivery)
         return delivery is not None and self._in_flight.get(seq) is delivery
 
-    def _lengthen_lease(self, seq: int) -> None:
-        """Give the current delivery more time, because an earlier one has finished too late."""
-        current, lease = self._in_flight.get(seq), self.queue.lease_timeout
-        if current and lease and 0 < current.due < time.monotonic() + lease * current.attempts:
-            self._lease(seq, current, lease * current.attempts)
+    def _begin_lease(self, seq: int, delivery: Delivery) -> None:
+        if (lease := self.queue.lease_timeout) is not None:
+            self._lease(seq, delivery, lease * 2 ** min(self._expiries.get(seq, 0), 31))
 
     def _is_valid(self, item: StoreItem[T]) -> bool:
         return self._has(item) or self._expired.get(item.seq, False) is item._delivery
@@ -287,6 +293,7 @@ class InFlight(Generic[T]):
             if self.queue.lease_timeout is not None or seconds == 0:
                 if seconds == 0:  # The item is given up, so detach it from its delivery.
                     self._in_flight[item.seq] = replace(self._in_flight[item.seq], received=False)
+                    item._rejected = True
                 self._lease(item.seq, self._in_flight[item.seq], seconds)
 
     def _record_failure(self, seq: int, text: str | None) -> None:

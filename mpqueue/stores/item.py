@@ -34,6 +34,7 @@ class Delivery:
     # access to the item objects.
     acked: bool = False
     ack_refused: bool = False  # An inbox has not yet committed the effect of the item.
+    expired: bool = False  # The lease has expired, and the delivery was not resumed.
     received: bool = False  # ack_up_to() skips items that the application has not received.
     started: bool = False  # The application has read the item or entered its `with` block.
     signals: int = field(default_factory=signals_handled)
@@ -175,7 +176,7 @@ class StoreItem(Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The reservation has ended, for example because the item was redelivered.
+            StaleItem: The item was already settled. A lost lease is only logged.
             Closed: The consumer or the queue is closed.
             FlushFailed: The commit failed, and its outcome is unknown.
         """
@@ -237,6 +238,11 @@ class StoreItem(Generic[T]):
         self._consumer._release(self, delay)
 
     @property
+    def _lost(self) -> bool:
+        """Whether lease expiry has ended this delivery."""
+        return self._delivery is not None and self._delivery.expired and self.settled
+
+    @property
     def _acked(self) -> bool:
         return self._delivery is not None and self._delivery.acked
 
@@ -258,7 +264,9 @@ class StoreItem(Generic[T]):
     def __enter__(self) -> Self:
         if not self._consumer._holds(self):
             with self._consumer._lock:
-                self._consumer._require(self)
+                self._consumer._check()
+            if not self._lost:
+                self._consumer._raise_stale(self)
         self._start(entering=True)
         if not self._blocks:
             self._cancellations, self._interrupts = task_cancellations(), interrupts()
@@ -294,12 +302,7 @@ class StoreItem(Generic[T]):
             except UnsettledItem:
                 self._unreserve()
                 raise
-            try:
-                self.ack()
-            except StaleItem as stale:
-                if self._consumer.queue.lease_timeout is None:
-                    raise
-                blame.report_lost_lease(stale)
+            self.ack()
         elif kind is None:
             # A nack, release, requeue or dead_letter call did not complete. Redeliver the item
             # without writing to the store.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Generic
 
 from typing_extensions import TypeVar
@@ -12,10 +12,10 @@ from mpqueue import stores
 from mpqueue._core.dead_letters import PARKED, Select, parked
 from mpqueue._core.stdlib_compat import check_delay
 from mpqueue._model import extension, layout
-from mpqueue._util import uncommitted
+from mpqueue._util import blame, uncommitted
 from mpqueue._util.interrupts import defer_signals
 from mpqueue._util.log import warn
-from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned
+from mpqueue.exceptions import NoSpace, OutOfRange, Poisoned, StaleItem
 from mpqueue.stores import attempts
 from mpqueue.stores import entry as entries
 from mpqueue.stores.base import Op
@@ -39,7 +39,7 @@ class SettleMixin(InFlight[T], Generic[T]):
             durable: Return only after the ack is on disk. The "sync" policy always does this.
 
         Raises:
-            StaleItem: The reservation has ended, for example because the item was redelivered.
+            StaleItem: The item was already settled. A lost lease is only logged.
             FlushFailed: The commit failed, and its outcome is unknown.
             Closed: The consumer or the queue is closed.
         """
@@ -62,8 +62,7 @@ class SettleMixin(InFlight[T], Generic[T]):
         with self._lock:
             self._check()
             for item in items:
-                if not self._resume(item.seq, item._delivery) and self._owns(item):
-                    self._lengthen_lease(item.seq)
+                self._resume(item.seq, item._delivery)
             current = [item.seq for item in items if self._has(item)]
             self._begin_ack(current)
             others = [item for item in items if not self._has(item)]
@@ -72,7 +71,19 @@ class SettleMixin(InFlight[T], Generic[T]):
             item._settled = True
         for item in others:
             if item._delivery is None or not item._delivery.acked:
-                self._raise_stale(item)
+                with self._tolerating_lost_lease(item):
+                    self._raise_stale(item)
+
+    @contextlib.contextmanager
+    def _tolerating_lost_lease(self, item: StoreItem[T]) -> Iterator[None]:
+        """Log StaleItem instead of raising it if the delivery has lost its lease."""
+        try:
+            yield
+        except StaleItem:
+            if not (self._owns(item) and item._lost):
+                raise
+            item._settled = True
+            blame.report_lost_lease(self.queue.path, item.seq)
 
     @defer_signals()
     def ack_up_to(self, seq: int) -> int:
@@ -146,6 +157,7 @@ class SettleMixin(InFlight[T], Generic[T]):
                 queue._delays.discard(seq)
                 self._expired.pop(seq, None)
                 self._failures.pop(seq, None)
+                self._expiries.pop(seq, None)
                 self._unstored.discard(seq)
                 self._unstored_due.pop(seq, None)
                 self._returned.clear_rank(seq)
@@ -173,7 +185,8 @@ class SettleMixin(InFlight[T], Generic[T]):
             Closed: The consumer or the queue is closed.
         """
         _checked(item)._rejected = True
-        self._nack(item, delay, reason, counted=True)
+        with self._tolerating_lost_lease(item):
+            self._nack(item, delay, reason, counted=True)
 
     @defer_signals()
     def _nack(
@@ -267,7 +280,13 @@ class SettleMixin(InFlight[T], Generic[T]):
 
     def _release(self, item: StoreItem[T], delay: float) -> None:
         item._rejected = True
-        self._nack(item, delay, None, counted=False)
+        with self._tolerating_lost_lease(item):
+            self._nack(item, delay, None, counted=False)
+        seq, count = self._released
+        count = count + 1 if seq == item.seq and not delay else 1
+        self._released = item.seq, count
+        if count % blame.RELEASE_LOOP == 0:
+            blame.report_release_loop(self.queue.path, item.seq)
 
     @defer_signals()
     def rewind(self) -> tuple[int, int]:
@@ -307,9 +326,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         # An explicit requeue always allows at least one more attempt.
         limit = self.queue.max_attempts
         count = item.attempts if limit is None else min(item.attempts, limit - 1)
-        self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(count)})
-        with self._lock:
-            self.queue._counters["moved_items"] += 1
+        with self._tolerating_lost_lease(item):
+            self._move(item, self.queue, {layout.EXT_ATTEMPTS: extension.pack_attempts(count)})
+            with self._lock:
+                self.queue._counters["moved_items"] += 1
 
     def park(self, item: StoreItem[T]) -> None:
         """Move an item to the dead-letter queue until `unpark` is called.
@@ -347,9 +367,10 @@ class SettleMixin(InFlight[T], Generic[T]):
         }
         if failures := self._failures.get(item.seq):
             metadata[layout.EXT_HISTORY] = extension.pack_history(*failures)
-        self._move(item, self.queue._dead_queue, metadata)
-        with self._lock:
-            self.queue._counters["dead_items"] += 1
+        with self._tolerating_lost_lease(item):
+            self._move(item, self.queue._dead_queue, metadata)
+            with self._lock:
+                self.queue._counters["dead_items"] += 1
 
     def _release_key(self, item: StoreItem[T]) -> tuple[bytes, int] | None:
         """Release an item's deduplication key in memory, and return its stored hash and seq."""

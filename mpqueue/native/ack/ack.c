@@ -176,19 +176,6 @@ mpq_status mpq_fail_stale(struct mpq_consumer *consumer, uint64_t seq, bool acke
         consumer->queue->path, (unsigned long long)seq);
 }
 
-/* Called when the ack of an earlier delivery is refused. The job is slow but does finish, so give
- * the current delivery as much time as all attempts together. It would otherwise expire too. */
-static MPQ_NOINLINE void lengthen_lease(struct mpq_consumer *consumer, struct mpq_entry *entry)
-{
-    if (entry->state != MPQ_ENTRY_IN_FLIGHT || entry->heap_index == 0 || entry->token == 0)
-        return;
-    const uint64_t lease = mpq_load(consumer->queue->control->lease_timeout_ns);
-    const uint64_t deadline =
-        mpq_deadline_after(consumer, mpq_min64(lease, UINT64_MAX / UINT16_MAX) * entry->attempts);
-    if (deadline > mpq_heap_rank(&consumer->leases, entry))
-        mpq_heap_set(&consumer->leases, entry, deadline);
-}
-
 /* Acks one delivery. The caller must call mpq_resolve_commit() afterward. Returns MPQ_OK, also for
  * a repeated ack, or MPQ_STALE if the delivery has ended in another way. If the item's entry has
  * been reused or freed, the token cannot be checked. The result is then MPQ_OK if an earlier call
@@ -198,10 +185,8 @@ static mpq_status resolve_one(struct mpq_consumer *consumer, uint64_t seq, uint6
     struct mpq_entry *entry = mpq_entry_of(consumer, seq);
     if (entry->seq != seq)
         return seq < consumer->acked_up_to ? MPQ_OK : MPQ_STALE;
-    if (entry->token != (uint32_t)token) {
-        lengthen_lease(consumer, entry);
+    if (entry->token != (uint32_t)token)
         return MPQ_STALE;
-    }
     /* Acks are idempotent. */
     if (entry->state == MPQ_ENTRY_RESOLVED)
         return MPQ_OK;

@@ -15,6 +15,8 @@ enum mpq_entry_state {
     MPQ_ENTRY_MOVING /* being moved to the tail or the dead-letter queue, or waiting for that */
 };
 
+#define MPQ_EXPIRIES_MAX 31
+
 struct mpq_entry {
     uint64_t seq;
     uint64_t position;
@@ -22,7 +24,8 @@ struct mpq_entry {
     uint32_t token;
     uint32_t heap_index; /* index in the heap of ready items, leases or delays, or 0 */
     uint16_t attempts; /* includes the attempts made before the item was copied to the tail */
-    uint8_t state; /* enum mpq_entry_state */
+    uint8_t state : 3; /* enum mpq_entry_state */
+    uint8_t expiries : 5; /* deliveries lost to lease expiry, up to MPQ_EXPIRIES_MAX */
     bool uncounted : 1; /* This delivery has not been counted as an attempt yet. */
     bool prefetched : 1; /* in flight, but the application has not received it yet */
     /* The attempt is known not to have failed because of another item. See attempts.c. */

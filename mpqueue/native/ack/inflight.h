@@ -89,6 +89,8 @@ struct mpq_consumer {
      * lease whose deadline is at most this value counts as a shared failure. See retry/lease.c. */
     uint64_t shared_expiry;
     uint64_t expired_seq; /* No item above this seq has an expired delivery that is still valid. */
+    uint64_t highest_expired_seq; /* No item above this seq has ever had a lease expire. */
+    uint64_t unreported_seq; /* the next result of mpq_take_expiry() */
     uint64_t wall_offset; /* wall clock minus monotonic clock; see timer.c */
     uint64_t delays_checked_ns; /* when mpq_delays_expire() last made the due items ready */
     struct mpq_dead_letters *dead_letters; /* NULL until the first attempt to dead-letter an item */

@@ -138,7 +138,7 @@ static void set_state(struct mpq_consumer *consumer, struct mpq_entry *entry,
                       enum mpq_entry_state state)
 {
     const enum mpq_entry_state before = entry->state;
-    entry->state = (uint8_t)state;
+    entry->state = state & 7u;
     mpq_count_moving(consumer, 0);
     if (entry->held)
         mpq_held_update(consumer, entry, before);

@@ -464,6 +464,11 @@ bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t to
 /* Returns whether the queue has a lease_timeout, regardless of whether mpq_supervise or
  * mpq_keep_order has turned off leases for this consumer. The consumer must be open. */
 bool mpq_grants_leases(const struct mpq_consumer *consumer);
+/* Returns the seq of an item whose lease has expired since the previous call, or 0. */
+uint64_t mpq_take_expiry(struct mpq_consumer *consumer);
+/* Returns whether a delivery has ended without an ack, and lease expiry may be the reason. The core
+ * keeps no record of past deliveries, so the caller must exclude those that it has settled. */
+bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token);
 /* Makes the caller responsible for counting attempts. This is for a caller that knows when the
  * processing of each item starts and ends, such as a worker pool's supervisor.
  *

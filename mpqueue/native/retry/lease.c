@@ -5,7 +5,9 @@
  *     valid until the item is redelivered, moved or rewound, and is never valid again after that.
  * I3. If several leases expire together, the application may have been stuck on one of the items
  *     and never started the others. The expiry therefore counts as a shared failure, for which no
- *     single item is blamed (see isolation.c and nack.c). */
+ *     single item is blamed (see isolation.c and nack.c).
+ * I4. Each delivery that is lost to expiry doubles the item's later leases. A slow job therefore
+ *     finishes eventually, and a job that hangs takes further workers ever more slowly. */
 #include "retry/lease.h"
 
 #include "shm/handle.h"
@@ -43,6 +45,12 @@ static mpq_status expire_leases(struct mpq_consumer *consumer, struct mpq_error 
         if (status != MPQ_OK)
             return status;
         entry->token = token;
+        if (token != 0) { /* The application has not given the item up. */
+            if (entry->expiries < MPQ_EXPIRIES_MAX)
+                entry->expiries++;
+            consumer->highest_expired_seq = mpq_max64(consumer->highest_expired_seq, entry->seq);
+            consumer->unreported_seq = entry->seq;
+        }
         consumer->expired_seq = mpq_max64(consumer->expired_seq, entry->seq);
         mpq_fairness_move_back(consumer, entry);
         mpq_counter_add(consumer->queue->control->expired_leases, 1);
@@ -90,6 +98,27 @@ mpq_status mpq_lease_extend(struct mpq_consumer *consumer, uint64_t seq, uint64_
 bool mpq_grants_leases(const struct mpq_consumer *consumer)
 {
     return mpq_load(consumer->queue->control->lease_timeout_ns) != 0;
+}
+
+uint64_t mpq_take_expiry(struct mpq_consumer *consumer)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    const uint64_t seq = consumer->unreported_seq;
+    consumer->unreported_seq = 0;
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return seq;
+}
+
+bool mpq_lease_is_lost(struct mpq_consumer *consumer, uint64_t seq, uint64_t token)
+{
+    const bool locked = mpq_consumer_lock_if_local(consumer);
+    const struct mpq_entry *entry = mpq_entry_of(consumer, seq);
+    const bool lost = locked && seq <= consumer->highest_expired_seq &&
+                      (entry->seq != seq || entry->expiries != 0) &&
+                      !mpq_token_is_valid(entry, seq, token) &&
+                      !mpq_entry_is_acked(entry, seq, token);
+    mpq_consumer_unlock_if_local(consumer, locked);
+    return lost;
 }
 
 bool mpq_set_prefetched(struct mpq_consumer *consumer, uint64_t seq, uint64_t token,

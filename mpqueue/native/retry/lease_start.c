@@ -23,7 +23,8 @@ void mpq_lease_begin(struct mpq_consumer *consumer, struct mpq_entry *entry)
      * cannot. */
     if (ns != 0 && !consumer->supervised && !consumer->ordered &&
         mpq_heap_reserve(consumer->queue->io, &consumer->leases))
-        mpq_lease_set(consumer, entry, ns);
+        mpq_lease_set(consumer, entry,
+                      mpq_min64(ns, UINT64_MAX >> entry->expiries) << entry->expiries);
 }
 
 bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry, uint64_t seq,
@@ -38,6 +39,7 @@ bool mpq_delivery_resume(struct mpq_consumer *consumer, struct mpq_entry *entry,
     else
         mpq_heap_remove(&consumer->ready, entry);
     entry->state = MPQ_ENTRY_IN_FLIGHT;
+    entry->expiries--; /* The delivery was not lost after all. */
     mpq_count_in_flight(consumer, 1, entry->extent);
     mpq_lease_begin(consumer, entry);
     return true;

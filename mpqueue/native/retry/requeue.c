@@ -60,7 +60,7 @@ static void set_move_state(struct mpq_consumer *consumer, struct mpq_entry *entr
                            enum mpq_entry_state state)
 {
     const int by = state == MPQ_ENTRY_IN_FLIGHT ? 1 : -1;
-    entry->state = (uint8_t)state;
+    entry->state = state & 7u;
     mpq_count_moving(consumer, -by);
     mpq_count_in_flight(consumer, by, by * (int64_t)entry->extent);
 }

@@ -43,7 +43,7 @@ static void end(struct mpq_queue *queue)
 static struct {
     enum { READY, IN_FLIGHT, DONE } state;
     struct mpq_item item;
-    uint64_t due, ready_by, attempts;
+    uint64_t due, ready_by, attempts, lost;
     bool valid; /* The latest delivery can be settled, even if its lease has expired. */
 } model[ITEMS + 1];
 
@@ -110,9 +110,10 @@ static void test_leases_expire_exactly_when_due(void)
             CHECK_EQ(item.attempts, ++model[first].attempts);
             mpq_segment_release(item.segment);
             model[first].item = item;
+            model[first].lost += model[first].valid;
             model[first].valid = true;
             model[first].state = IN_FLIGHT;
-            model[first].due = (now + 10 * SECOND + UNIT - 1) & ~(UNIT - 1);
+            model[first].due = (now + (10 * SECOND << model[first].lost) + UNIT - 1) & ~(UNIT - 1);
             break;
         }
         case 1:
@@ -155,6 +156,7 @@ static void test_leases_expire_exactly_when_due(void)
                 uint64_t items, bytes, in_flight = 0;
                 expire_everywhere(consumer, &expired);
                 for (uint32_t i = 1; i <= ITEMS; i++) {
+                    model[i].lost += model[i].valid && model[i].state == READY;
                     model[i].valid = false;
                     if (model[i].state == IN_FLIGHT) {
                         in_flight++;
@@ -220,7 +222,7 @@ static void test_leases_follow_the_option_and_count_across_consumers(void)
     options.lease_timeout_ns = 0;
     CHECK_STATUS(mpq_options_set(queue, MPQ_GIVEN_LEASE_TIMEOUT, &options, &call, &error), MPQ_OK,
                  error);
-    now += SECOND + UNIT;
+    now += 2 * SECOND + UNIT;
     struct mpq_item last = reserve_ok(consumer); /* The existing lease still expires. */
     CHECK_EQ(last.attempts, 3);
     now += 1000000 * SECOND;
@@ -266,7 +268,7 @@ static uint64_t count_expired(struct mpq_queue *queue, struct mpq_consumer *cons
     return stats.expired_leases;
 }
 
-static void test_a_refused_ack_lengthens_the_newer_lease(void)
+static void test_expiry_doubles_the_next_lease(void)
 {
     struct mpq_queue *queue = start(SECOND);
     struct mpq_consumer *consumer = open_consumer(queue);
@@ -275,11 +277,11 @@ static void test_a_refused_ack_lengthens_the_newer_lease(void)
     struct mpq_item first = reserve_ok(consumer);
     now += SECOND;
     struct mpq_item second = reserve_ok(consumer);
-    CHECK_STATUS(mpq_ack(consumer, first.seq, first.token, &error), MPQ_STALE, error);
     now += 2 * SECOND - 1;
     CHECK_EQ(count_expired(queue, consumer), 1);
     now += 1;
     CHECK_EQ(count_expired(queue, consumer), 2);
+    CHECK_STATUS(mpq_ack(consumer, first.seq, first.token, &error), MPQ_STALE, error);
     mpq_segment_release(first.segment);
     mpq_segment_release(second.segment);
     close_consumer(consumer);
@@ -293,6 +295,6 @@ int main(int argc, char **argv)
     RUN(test_peek_expires_overdue_leases);
     RUN(test_leases_follow_the_option_and_count_across_consumers);
     RUN(test_a_slow_batch_does_not_contain_an_item_twice);
-    RUN(test_a_refused_ack_lengthens_the_newer_lease);
+    RUN(test_expiry_doubles_the_next_lease);
     return 0;
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import pytest
 import mpqueue
 from conftest import OpenQueue
 from mpqueue import pipeline
+from mpqueue._util import log
 from mpqueue.inbox import Inbox, TransactionError
 from mpqueue.stores import MemoryStore, StoreQueue
 
@@ -23,6 +24,7 @@ from mpqueue.stores import MemoryStore, StoreQueue
 def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
     options = {"lease_timeout": 3600, "backoff": (3600,)}
     is_file = request.param == "file"
+    log._warned_at.clear()  # All memory stores have the same path.
     with open_queue(**options) if is_file else StoreQueue(MemoryStore(), **options) as queue:
         queue.put(b"job")
         yield queue
@@ -106,31 +108,92 @@ def test_inbox_and_pipeline_accept_an_expired_item(open_queue: OpenQueue, tmp_pa
 
 
 @pytest.mark.parametrize(
-    "end",
+    ("end", "lost"),
     [
-        lambda c, item: item.nack(),
-        lambda c, item: item.extend_lease(0),
-        lambda c, item: c.rewind(),
-        lambda c, item: c.reserve().release(),
+        (lambda c, item: item.nack(), False),
+        (lambda c, item: item.extend_lease(0), False),
+        (lambda c, item: c.rewind(), True),
+        (lambda c, item: c.reserve().release(), True),
     ],
 )
-def test_a_delivery_that_has_ended_cannot_ack(q: Any, end: Any) -> None:
+def test_a_delivery_that_has_ended_cannot_ack(q: Any, end: Any, lost: bool) -> None:
     with q.consumer() as c:
         end(c, item := expire(c, c.reserve()))
         assert item.settled
-        with pytest.raises(mpqueue.StaleItem):
+        with nullcontext() if lost else pytest.raises(mpqueue.StaleItem):
             item.ack()
         assert (c.ack_up_to(2), len(q)) == (0, 1)
 
 
-def test_a_loop_warns_if_one_item_keeps_expiring(q: Any, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("batch", [False, True])
+def test_expiry_is_logged_once(q: Any, batch: bool, caplog: pytest.LogCaptureFixture) -> None:
     q.put(b"other")
     with q.consumer() as c:
-        kept = next(loop := iter(c))
-        for item in islice(loop, 5):
-            item.extend_lease(0)
-        kept.ack()
-    assert caplog.text.count("leases keep expiring") == 1
+        for _ in range(2):
+            hung = expire(c, c.reserve())
+            c.ack_many(c.reserve_many(1) if batch else [c.reserve()])
+            assert hung.settled
+    assert caplog.text.count("may still occupy a worker") == 1
+
+
+def test_a_release_loop_is_logged(q: Any, caplog: pytest.LogCaptureFixture) -> None:
+    with q.consumer() as c:
+        for item in islice(c, 1000):
+            assert not caplog.text
+            item.release()
+    assert "item 1 was released 1000 times in a row" in caplog.text
+
+
+@pytest.mark.parametrize("store", [False, True])
+def test_expiry_doubles_the_lease(open_queue: OpenQueue, store: bool) -> None:
+    options = {"lease_timeout": 0.002, "backoff": (0,)}
+    q = StoreQueue(MemoryStore(), **options) if store else open_queue(**options)
+    with q, q.consumer() as c:
+        q.put(b"job")
+        began = time.monotonic()
+        [c.reserve() for _ in range(7)][-1].ack()
+        assert time.monotonic() - began >= 63 * 0.002
+
+
+@pytest.mark.parametrize("finished", [False, True])
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda c, item: item.ack(),
+        lambda c, item: c.ack_many([item]),
+        lambda c, item: item.__enter__().__exit__(None, None, None),
+        lambda c, item: item.nack(),
+        lambda c, item: item.release(),
+        lambda c, item: item.dead_letter(),
+        lambda c, item: c.requeue(item),
+        lambda c, item: c.park(item),
+        lambda c, item: pipeline.forward(item, c.queue, b"result"),
+    ],
+)
+def test_a_lost_lease_is_only_logged(
+    q: Any, call: Any, finished: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    with q.consumer() as c:
+        slow, newer = expire(c, c.reserve()), c.reserve(0)
+        if finished:
+            newer.ack()
+        call(c, slow)
+        assert caplog.text.count("ended without an ack") == 1
+        assert (len(q), len(q.dead), newer.settled) == (not finished, 0, finished)
+        newer.ack()
+        for refused in (newer.nack, newer.__enter__, lambda: slow.extend_lease(1)):
+            with pytest.raises(mpqueue.StaleItem):
+                refused()
+
+
+@pytest.mark.parametrize("method", ["ack", "nack", "__enter__"])
+def test_a_batch_that_lost_every_lease_does_not_raise(open_queue: OpenQueue, method: str) -> None:
+    q = open_queue(lease_timeout=1e-6)
+    q.put(b"job")
+    with q.consumer() as c:
+        batch, newer = c.reserve_buffer(1), c.reserve()
+        getattr(batch, method)()
+        assert (len(q), newer.settled) == (1, False)
 
 
 def test_a_block_that_lost_its_lease_warns(q: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -14,6 +14,7 @@
 #include "python/handle/waiter.h"
 #include "python/item/ack.h"
 #include "python/item/item.h"
+#include "python/item/lease.h"
 #include "python/consumer/loss.h"
 
 /* Bodies up to this size are verified and copied in one pass. Larger ones are copied in a separate
@@ -145,6 +146,8 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
+            if (UNLIKELY(item.attempts > 1) && wrapped)
+                expiry_report(self->role);
         }
         Py_XDECREF(body);
         if (LIKELY(wrapped || PyErr_Occurred()))
@@ -194,8 +197,13 @@ PyObject *consumer_take(PyObject *object, PyObject *const *args, Py_ssize_t narg
         return item;
     if (item && self->typed && typed_decode((struct typed_object *)item) < 0)
         Py_CLEAR(item); /* an undecodable item must not be acked */
-    if (!item || (item_ack((struct item_object *)item, false) == 0 && PyErr_CheckSignals() == 0))
+    struct item_object *taken = (struct item_object *)item;
+    if (!item || (item_ack(taken, false) == 0 && !taken->lost && PyErr_CheckSignals() == 0))
         return item;
+    if (!PyErr_Occurred()) /* Returning the item would deliver it twice. */
+        error_format(self->state, MPQ_STALE,
+                     "item %llu lost its lease while it was being decoded; increase lease_timeout",
+                     (unsigned long long)taken->seq);
     /* The ack or its sync failed, or a signal handler raised. The item may be acked, so attach it
      * to the exception, where the caller can still retrieve it. */
     PyObject *type, *value, *traceback;

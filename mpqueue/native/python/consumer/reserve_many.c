@@ -13,6 +13,7 @@
 #include "python/handle/objects.h"
 #include "python/handle/role.h"
 #include "python/item/item.h"
+#include "python/item/lease.h"
 #include "python/item/reserved.h"
 #include "python/consumer/loss.h"
 #include "python/consumer/reserve.h"
@@ -209,6 +210,7 @@ static int collector_run(struct consumer_object *self, struct collector *collect
         last = more == 0;
     }
     collector_set_prefetched(self->role, collector, false);
+    expiry_report(self->role);
     return 0;
 }
 

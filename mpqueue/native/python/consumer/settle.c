@@ -14,6 +14,7 @@
 #include "python/handle/role.h"
 #include "python/handle/waiter.h"
 #include "python/item/ack.h"
+#include "python/item/lease.h"
 #include "python/item/nack.h"
 
 PyObject *consumer_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs, PyObject *kwnames)
@@ -74,15 +75,23 @@ static int many_ack(struct consumer_object *self, PyObject *items, bool durable)
     }
     struct mpq_error error;
     mpq_status status = mpq_ack_many(self->role->consumer, numbers, tokens, unacked, stale, &error);
+    uint64_t lost_seq = 0;
+    bool misused = false;
     if (status == MPQ_OK || status == MPQ_STALE)
         for (uint32_t i = 0; i < unacked; i++) {
+            if (UNLIKELY(stale[i]) && item_is_lost(owners[i]))
+                lost_seq = numbers[i];
+            else
+                misused |= stale[i];
             owners[i]->settled = 1;
             owners[i]->acked |= !stale[i];
         }
     PyMem_Free(numbers);
     if ((status == MPQ_OK || status == MPQ_STALE) && role_sync(self->role, durable) < 0)
         return -1;
-    if (status == MPQ_OK)
+    if (lost_seq != 0)
+        item_report(self->role, "report_lost_lease", lost_seq);
+    if (status == MPQ_OK || (status == MPQ_STALE && !misused))
         return 0;
     return FAIL_STATUS(self->state, status, &error);
 }
@@ -179,9 +188,9 @@ PyObject *consumer_requeue(PyObject *object, PyObject *one)
     PyThreadState *thread = PyEval_SaveThread();
     const mpq_status status = mpq_requeue(item->role->consumer, item->seq, item->token, &error);
     PyEval_RestoreThread(thread);
-    if (status == MPQ_OK || status == MPQ_STALE || status == MPQ_CORRUPT)
+    if (status == MPQ_OK || status == MPQ_CORRUPT)
         item->settled = 1;
-    if (status == MPQ_OK)
-        Py_RETURN_NONE;
-    return error_raise_item(self->state, status, &error);
+    if (status != MPQ_OK && item_settle_failed(item, status, &error) < 0)
+        return NULL;
+    Py_RETURN_NONE;
 }

@@ -44,6 +44,7 @@ struct role {
      * role_check(), which tests both flags. */
     bool closing;
     bool close_deferred; /* A signal handler called close(), and waiter_end() will perform it. */
+    uint64_t released_seq, releases; /* the item that was released last, and how often in a row */
 };
 
 struct queue_object {
@@ -103,6 +104,7 @@ struct item_object {
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
     char acked;
+    char lost; /* item_is_lost() has returned true */
     char ack_refused; /* an inbox has not yet committed the effect of the item */
 };
 

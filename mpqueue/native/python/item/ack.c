@@ -10,6 +10,7 @@
 #include "python/support/error.h"
 #include "python/support/state.h"
 #include "python/handle/role.h"
+#include "python/item/lease.h"
 
 /* The number of items whose `ack_refused` is set. It usually saves items_check_ack() its search. */
 static long acks_refused;
@@ -54,14 +55,10 @@ int item_ack(struct item_object *item, bool durable)
         status = mpq_ack(item->role->consumer, item->seq, item->token, &error);
     if (UNLIKELY(status == MPQ_STALE && item->acked))
         status = MPQ_OK;
-    if (LIKELY(status == MPQ_OK || status == MPQ_STALE))
-        item->settled = 1;
-    if (LIKELY(status == MPQ_OK)) {
-        item->acked = 1;
-        return role_sync(item->role, durable);
-    }
-    error_raise_item(item->role->state, status, &error);
-    return -1;
+    if (UNLIKELY(status != MPQ_OK))
+        return item_settle_failed(item, status, &error);
+    item->settled = item->acked = 1;
+    return role_sync(item->role, durable);
 }
 
 PyObject *item_method_ack(PyObject *object, PyObject *const *args, Py_ssize_t nargs,

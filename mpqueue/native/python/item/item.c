@@ -21,6 +21,8 @@
 #include "python/item/lease.h"
 #include "python/item/nack.h"
 
+#define RELEASE_LOOP 1000 /* as in mpqueue/_util/blame.py */
+
 /* ---- settling -------------------------------------------------------------------------------- */
 
 void item_unreserve(struct item_object *item)
@@ -139,7 +141,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->token = item->token;
     self->attempts = item->attempts;
     self->settled = peeked;
-    self->acked = self->ack_refused = 0;
+    self->acked = self->ack_refused = self->lost = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
@@ -220,11 +222,15 @@ static PyObject *item_release(PyObject *object, PyObject *args, PyObject *kwargs
         delay_parse(delay, 0, &delay_ns) < 0)
         return NULL;
     const mpq_status status = unreserve(self, delay_ns, &error);
-    if (status == MPQ_OK || status == MPQ_STALE)
-        self->settled = 1;
-    if (status == MPQ_OK)
-        Py_RETURN_NONE;
-    return error_raise_item(self->role->state, status, &error);
+    if (status != MPQ_OK)
+        return item_settle_failed(self, status, &error) < 0 ? NULL : Py_NewRef(Py_None);
+    self->settled = 1;
+    struct role *role = self->role;
+    role->releases = delay_ns == 0 && role->released_seq == self->seq ? role->releases + 1 : 1;
+    role->released_seq = self->seq;
+    if (role->releases % RELEASE_LOOP == 0)
+        item_report(role, "report_release_loop", self->seq);
+    Py_RETURN_NONE;
 }
 
 /* Implements Item._unreserve(), which returns the item to the queue without counting an attempt.
@@ -256,7 +262,7 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    if (LIKELY(item_in_flight(self))) {
+    if (LIKELY(item_in_flight(self)) || item_is_lost(self)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
         (void)!unreserve(self, 0, NULL);
@@ -316,7 +322,7 @@ static PyObject *item_exit(PyObject *object, PyObject *args)
         self->settled = 1;
     }
     if ((unfinished ? unfinished : item_ack(self, false)) < 0)
-        return exit_after_failed_ack(self->role);
+        return NULL;
     Py_RETURN_FALSE;
 }
 
@@ -562,8 +568,7 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    durable: If true, wait until the ack is on disk. The \"sync\" policy always waits.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because the item was nacked, or\n"
-     "        was redelivered after its lease expired.\n"
+     "    StaleItem: The item was already settled without an ack. A lost lease is only logged.\n"
      "    ConsumerGone: The consumer is closed or belongs to the parent process.\n"
      "    FlushFailed: The ack could not be written to disk.\n\n"
      "Example::\n\n"
@@ -584,7 +589,7 @@ static PyMethodDef item_methods[] = {
      "    reason: A description of the failure. If the queue has `max_attempts`, it is\n"
      "        included in the item's dead letter.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because the item was redelivered.\n\n"
+     "    StaleItem: The item was already settled. A lost lease is only logged.\n\n"
      "Example::\n\n"
      "    try:\n"
      "        send(item.value)\n"
@@ -602,7 +607,7 @@ static PyMethodDef item_methods[] = {
      "Raises:\n"
      "    Full: The dead-letter queue is full. The item remains reserved.\n"
      "    NoSpace: The disk is full. The item remains reserved.\n"
-     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
+     "    StaleItem: The item was already settled. A lost lease is only logged."},
     {"array", (PyCFunction)(void (*)(void))item_array, METH_VARARGS | METH_KEYWORDS,
      "array($self, /, dtype=None)\n"
      "--\n\n"
@@ -623,7 +628,7 @@ static PyMethodDef item_methods[] = {
      "    seconds: The seconds until the lease expires. This may shorten the lease.\n"
      "        0 gives the item up, which ends this delivery.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
+     "    StaleItem: The item was already settled, or has lost its lease."},
     {"release", (PyCFunction)(void (*)(void))item_release, METH_VARARGS | METH_KEYWORDS,
      "release($self, delay=0, /)\n"
      "--\n\n"
@@ -633,7 +638,7 @@ static PyMethodDef item_methods[] = {
      "Args:\n"
      "    delay: Seconds before the item can be delivered again.\n\n"
      "Raises:\n"
-     "    StaleItem: The reservation has ended, for example because the item was redelivered."},
+     "    StaleItem: The item was already settled. A lost lease is only logged."},
     {"_unreserve", item_method_unreserve, METH_VARARGS,
      "_unreserve($self, delay=0, /)\n"
      "--\n\n"
@@ -694,6 +699,7 @@ static PyGetSetDef item_attributes[] = {
     {"_rejected", item_get_rejected, item_set_rejected,
      "Whether the item is unacked and a nack, release, requeue or dead-letter was tried.", NULL},
     {"_ack_refused", item_get_ack_refused, item_set_ack_refused, "See mpqueue.inbox.", NULL},
+    {"_lost", item_get_lost, NULL, "Whether lease expiry has ended this delivery.", NULL},
     {"_codec_name", item_get_codec_name, NULL, "The codec name of the item's queue.", NULL},
     {"_extension", item_get_extension, NULL, "The encoded extension entries of the item's frame.",
      NULL},
@@ -712,7 +718,8 @@ static PyType_Slot item_slots[] = {
      "block acks it on a normal exit and nacks it on an exception. If an attempt to nack,\n"
      "release, requeue or dead-letter the item has failed, the block nacks it even if the error\n"
      "was caught.\n\n"
-     "Entering the block of a settled item raises :exc:`StaleItem`. If the consumer is\n"
+     "Entering the block of a settled item raises :exc:`StaleItem`, unless the delivery ended\n"
+     "because its lease expired. That block runs, but does not ack. If the consumer is\n"
      "closed inside the block, an unsettled item returns to the queue and the block raises\n"
      ":exc:`Closed`.\n\n"
      "A generator must not yield inside the block, because resuming it would ack the item.\n"

@@ -1,7 +1,9 @@
 /* lease.c - Item.extend_lease(). A lease limits how long an item can stay in flight.
  *
  * I1. If extend_lease() raises because the reservation has ended, it marks the Item as settled, so
- *     an enclosing `with item:` block does not try to ack it. */
+ *     an enclosing `with item:` block does not try to ack it.
+ * I2. Entering or settling a delivery that has lost its lease changes nothing and does not raise,
+ *     because correct code cannot prevent the loss. Only extend_lease() raises for it. */
 #include "python/item/lease.h"
 
 #include "python/support/arguments.h"
@@ -26,26 +28,59 @@ PyObject *item_extend_lease(PyObject *object, PyObject *seconds)
     mpq_status status = role_check(item->role, &error);
     if (status == MPQ_OK)
         status = mpq_lease_extend(item->role->consumer, item->seq, item->token, ns, &error);
-    if (status == MPQ_STALE)
+    if (status == MPQ_STALE) {
+        (void)item_is_lost(item);
         item->settled = 1;
+    }
+    /* The `with` block of an item that was given up must not try to ack it. */
+    item->rejected |= status == MPQ_OK && ns == 0;
     if (status == MPQ_OK)
         Py_RETURN_NONE;
     return error_raise_item(item->role->state, status, &error);
 }
 
-PyObject *exit_after_failed_ack(struct role *role)
+void item_report(struct role *role, const char *name, uint64_t seq)
+{
+    if (role_check(role, NULL) != MPQ_OK)
+        return;
+    PyObject *path = PyUnicode_DecodeFSDefault(mpq_path(role->handle->queue));
+    PyObject *module = path ? PyImport_ImportModule("mpqueue._util.blame") : NULL;
+    if (module)
+        Py_XDECREF(UNLOCKED(PyObject_CallMethod(module, name, "OK", path,
+                                                (unsigned long long)seq)));
+    error_ignore();
+    Py_XDECREF(module);
+    Py_XDECREF(path);
+}
+
+void expiry_report(struct role *role)
 {
     if (role_check(role, NULL) != MPQ_OK || !mpq_grants_leases(role->consumer))
-        return NULL;
-    PyObject *type, *value, *traceback;
-    PyErr_Fetch(&type, &value, &traceback);
-    PyErr_NormalizeException(&type, &value, &traceback);
-    PyObject *module = PyImport_ImportModule("mpqueue._util.blame");
-    PyObject *result =
-        module ? UNLOCKED(PyObject_CallMethod(module, "report_lost_lease", "O", value)) : NULL;
-    Py_XDECREF(module);
-    Py_XDECREF(type);
-    Py_XDECREF(value);
-    Py_XDECREF(traceback);
-    return result;
+        return;
+    const uint64_t seq = mpq_take_expiry(role->consumer);
+    if (seq != 0)
+        item_report(role, "report_expiry", seq);
+}
+
+bool item_is_lost(struct item_object *item)
+{
+    if (!item->settled && !item->lost && role_check(item->role, NULL) == MPQ_OK)
+        item->lost = mpq_lease_is_lost(item->role->consumer, item->seq, item->token);
+    return item->lost;
+}
+
+PyObject *item_get_lost(PyObject *object, void *Py_UNUSED(closure))
+{
+    return PyBool_FromLong(item_is_lost((struct item_object *)object));
+}
+
+int item_settle_failed(struct item_object *item, mpq_status status, const struct mpq_error *error)
+{
+    const bool lost = status == MPQ_STALE && item_is_lost(item);
+    item->settled |= status == MPQ_STALE;
+    if (lost)
+        item_report(item->role, "report_lost_lease", item->seq);
+    else
+        error_raise_item(item->role->state, status, error);
+    return lost ? 0 : -1;
 }

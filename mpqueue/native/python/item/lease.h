@@ -1,15 +1,23 @@
-/* lease.h - Item.extend_lease(). */
+/* lease.h - Item.extend_lease(), and deliveries that have lost their lease. */
 #ifndef MPQ_PYTHON_ITEM_LEASE_H
 #define MPQ_PYTHON_ITEM_LEASE_H
 
-#include "python/support/cpython.h"
+#include "python/handle/objects.h"
 
 PyObject *item_extend_lease(PyObject *object, PyObject *seconds);
 
-struct role;
+/* Calls the function `name` of mpqueue._util.blame to log a warning about an item. This runs Python
+ * code, but never raises. */
+void item_report(struct role *role, const char *name, uint64_t seq);
+/* Logs a warning if a lease has expired since the previous call. */
+void expiry_report(struct role *role);
 
-/* Returns the result of an __exit__() whose ack has set an exception. If the queue has leases,
- * StaleItem is logged instead of raised. */
-PyObject *exit_after_failed_ack(struct role *role);
+/* Returns whether the delivery ended because its lease expired. Call this before setting `settled`
+ * for a stale delivery. */
+bool item_is_lost(struct item_object *item);
+PyObject *item_get_lost(PyObject *object, void *closure);
+/* Handles the error of a call that settles an item. Logs a lost lease and returns 0, or raises and
+ * returns -1. */
+int item_settle_failed(struct item_object *item, mpq_status status, const struct mpq_error *error);
 
 #endif

@@ -11,6 +11,7 @@
 #include "python/support/state.h"
 #include "python/handle/handle.h"
 #include "python/handle/role.h"
+#include "python/item/lease.h"
 
 /* Encodes a failure reason as UTF-8, encrypting it if the handle has a cipher. Returns the encoded
  * text, or NULL with an exception set. The text is stored in the bytes object *kept, which the
@@ -108,14 +109,11 @@ int item_nack(struct item_object *item, uint64_t delay_ns)
             PyEval_RestoreThread(thread);
         }
     }
-    if (status == MPQ_OK || status == MPQ_STALE)
-        item->settled = 1;
-    if (status == MPQ_OK) {
-        item_dead_letter_if_exhausted(item);
-        return 0;
-    }
-    error_raise_item(item->role->state, status, &error);
-    return -1;
+    if (status != MPQ_OK)
+        return item_settle_failed(item, status, &error);
+    item->settled = 1;
+    item_dead_letter_if_exhausted(item);
+    return 0;
 }
 
 PyObject *nack_with_reason(struct item_object *item, PyObject *delay, PyObject *reason)
@@ -170,9 +168,9 @@ PyObject *item_method_dead_letter(PyObject *object, PyObject *const *args, Py_ss
         PyEval_RestoreThread(thread);
     }
     Py_XDECREF(kept);
-    if (status == MPQ_OK || status == MPQ_STALE || status == MPQ_CORRUPT)
+    if (status == MPQ_OK || status == MPQ_CORRUPT)
         self->settled = 1;
-    if (status == MPQ_OK)
-        Py_RETURN_NONE;
-    return error_raise_item(self->role->state, status, &error);
+    if (status != MPQ_OK && item_settle_failed(self, status, &error) < 0)
+        return NULL;
+    Py_RETURN_NONE;
 }

@@ -150,35 +150,37 @@ struct settling {
     uint32_t count;
     uint64_t seqs[CHUNK], tokens[CHUNK];
     size_t indexes[CHUNK]; /* positions in the batch */
+    uint64_t lost_seq; /* an item that has lost its lease, or 0 */
 };
+
+static bool is_lost(const struct reserved_object *self, size_t index)
+{
+    return !self->settled && role_check(self->role, NULL) == MPQ_OK &&
+           mpq_lease_is_lost(self->role->consumer, seq_of(self, index), token_of(self, index));
+}
 
 static void settle_gathered(struct reserved_object *self, struct settling *settling)
 {
     struct mpq_consumer *consumer = self->role->consumer;
     struct mpq_error error;
-    mpq_status status = MPQ_OK;
-    if (settling->outcome == OUTCOME_ACK) {
-        bool stale[CHUNK];
-        status = mpq_ack_many(consumer, settling->seqs, settling->tokens, settling->count, stale,
-                              &error);
-        if (self->done && (status == MPQ_OK || status == MPQ_STALE))
-            for (uint32_t i = 0; i < settling->count; i++)
-                self->done[settling->indexes[i]] |= stale[i] ? DONE : ACKED;
-    } else {
-        for (uint32_t i = 0; i < settling->count; i++) {
-            struct mpq_error one;
-            const uint64_t seq = settling->seqs[i], token = settling->tokens[i];
-            const mpq_status now =
-                mpq_abandon(consumer, seq, token, (enum mpq_nack_cause)settling->outcome, &one);
-            if (now != MPQ_OK && status == MPQ_OK) {
-                status = now;
-                error = one;
-            }
+    bool stale[CHUNK];
+    const bool ack = settling->outcome == OUTCOME_ACK;
+    const mpq_status all = ack ? mpq_ack_many(consumer, settling->seqs, settling->tokens,
+                                              settling->count, stale, &error)
+                               : MPQ_OK;
+    for (uint32_t i = 0; i < settling->count && (!ack || all != MPQ_OK || self->done); i++) {
+        mpq_status status = all == MPQ_STALE && !stale[i] ? MPQ_OK : all;
+        if (!ack)
+            status = mpq_abandon(consumer, settling->seqs[i], settling->tokens[i],
+                                 (enum mpq_nack_cause)settling->outcome, &error);
+        else if (self->done && (status == MPQ_OK || status == MPQ_STALE))
+            self->done[settling->indexes[i]] |= stale[i] ? DONE : ACKED;
+        if (status == MPQ_STALE && is_lost(self, settling->indexes[i])) {
+            settling->lost_seq = settling->seqs[i];
+        } else if (status != MPQ_OK && settling->status == MPQ_OK) {
+            settling->status = status;
+            settling->error = error;
         }
-    }
-    if (status != MPQ_OK && settling->status == MPQ_OK) {
-        settling->status = status;
-        settling->error = error;
     }
     settling->count = 0;
 }
@@ -289,6 +291,9 @@ static bool refuse_settled(const struct reserved_object *self, const char *actio
 {
     if (self->count == 0 || count_in_flight(self, true))
         return false;
+    for (size_t i = 0; i < self->count; i++)
+        if (is_lost(self, i))
+            return false;
     struct mpq_error error = {.pid = -1};
     (void)snprintf(
         error.message, sizeof error.message,
@@ -339,6 +344,8 @@ static int settle(struct reserved_object *self, PyObject *which, enum outcome ou
     PyMem_Free(positions);
     if (outcome == OUTCOME_ACK && role_sync(self->role, durable) < 0)
         return -1;
+    if (settling.lost_seq != 0)
+        item_report(self->role, "report_lost_lease", settling.lost_seq);
     if (settling.status == MPQ_OK)
         return 0;
     error_raise_item(self->role->state, settling.status, &settling.error);
@@ -498,7 +505,7 @@ static PyObject *reserved_exit(PyObject *object, PyObject *args)
         return refuse_unread(self);
     if (!self->settled &&
         settle(self, NULL, self->rejected ? OUTCOME_NACK : OUTCOME_ACK, false) < 0)
-        return exit_after_failed_ack(self->role);
+        return NULL;
     Py_RETURN_FALSE;
 }
 
