@@ -201,6 +201,7 @@ class Inbox:
         fresh: dict[str, Item[T]] = {}
         try:
             if ended := [item for item in held if item.settled]:
+                _require_in_flight(item for item in ended if item._lost)
                 raise TransactionError(
                     "an item is already settled; pass only reserved items. To use several inboxes "
                     "for one item, put their blocks inside `with item:`"

@@ -334,5 +334,9 @@ class StdlibMixin(Generic[T]):
         """Do nothing. This method exists for compatibility with `multiprocessing.Queue`."""
 
     def empty(self) -> bool:
-        """Return whether no item is ready for delivery."""
+        """Return whether no item is ready for delivery.
+
+        As with `queue.Queue`, get() may block even if the result is false. For example, an item
+        whose last attempt crashed counts as ready until a consumer dead-letters it.
+        """
         return self.qsize() == 0

@@ -236,6 +236,7 @@ class StoreConsumer(SettleMixin[T], IterationMixin[T], Generic[T]):
 
     def _deliver_one(self, item: StoreItem[T] | None) -> StoreItem[T] | None:
         if item is not None:
+            item._single = True
             self._deliver([item])
         return item
 

@@ -69,6 +69,7 @@ class StoreItem(Generic[T]):
         # The value of uncommitted.puts_started() at the delivery, first read or `with` statement.
         self._puts_started = uncommitted.puts_started()
         self._interrupts = 0  # How often Ctrl-C was pressed before the `with` block.
+        self._single = False  # The item was reserved by itself, not by reserve_many().
         self._signals = signals_handled()
         self._exceptions = 0 if delivery is None else self._count_exceptions()
         self._rejected = False  # The caller tried to nack, release, requeue or dead-letter it.
@@ -265,7 +266,7 @@ class StoreItem(Generic[T]):
         if not self._consumer._holds(self):
             with self._consumer._lock:
                 self._consumer._check()
-            if not self._lost:
+            if self._single or not self._lost:  # See item_enter() in native/python/item/item.c.
                 self._consumer._raise_stale(self)
         self._start(entering=True)
         if not self._blocks:

@@ -81,4 +81,4 @@ class MemoryStore:
         """Do nothing. The data remains available to the next queue that uses this store."""
 
     def __repr__(self) -> str:
-        return f"<MemoryStore of {len(self._values)} keys>"
+        return f"<MemoryStore at {id(self):#x}>"

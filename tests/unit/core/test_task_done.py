@@ -638,7 +638,8 @@ def test_a_redelivered_interned_value(opener: Open, same_thread: bool) -> None:
         if same_thread:
             q.task_done(1)
         else:
-            assert isinstance(other.submit(q.task_done, 1).exception(), mpqueue.StaleItem)
+            other.submit(q.task_done, 1).result()
+            assert len(q) == 1
         q.task_done(1)
         assert len(q) == 0
 

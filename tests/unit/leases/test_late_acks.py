@@ -24,7 +24,7 @@ from mpqueue.stores import MemoryStore, StoreQueue
 def q(request: pytest.FixtureRequest, open_queue: OpenQueue) -> Iterator[Any]:
     options = {"lease_timeout": 3600, "backoff": (3600,)}
     is_file = request.param == "file"
-    log._warned_at.clear()  # All memory stores have the same path.
+    log._warned_at.clear()  # A memory store can have the path of an earlier one.
     with open_queue(**options) if is_file else StoreQueue(MemoryStore(), **options) as queue:
         queue.put(b"job")
         yield queue
@@ -144,15 +144,11 @@ def test_a_release_loop_is_logged(q: Any, caplog: pytest.LogCaptureFixture) -> N
     assert "item 1 was released 1000 times in a row" in caplog.text
 
 
-@pytest.mark.parametrize("store", [False, True])
-def test_expiry_doubles_the_lease(open_queue: OpenQueue, store: bool) -> None:
-    options = {"lease_timeout": 0.002, "backoff": (0,)}
-    q = StoreQueue(MemoryStore(), **options) if store else open_queue(**options)
-    with q, q.consumer() as c:
-        q.put(b"job")
-        began = time.monotonic()
-        [c.reserve() for _ in range(7)][-1].ack()
-        assert time.monotonic() - began >= 63 * 0.002
+def test_a_job_that_lost_its_lease_while_waiting_does_not_start(q: Any) -> None:
+    with q.consumer() as c:
+        waiting = expire(c, c.reserve())
+        with c.reserve(0), pytest.raises(mpqueue.StaleItem, match="lease expired"):
+            waiting.__enter__()
 
 
 @pytest.mark.parametrize("finished", [False, True])
@@ -174,7 +170,7 @@ def test_a_lost_lease_is_only_logged(
     q: Any, call: Any, finished: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     with q.consumer() as c:
-        slow, newer = expire(c, c.reserve()), c.reserve(0)
+        slow, newer = expire(c, c.reserve_many(1)[0]), c.reserve(0)
         if finished:
             newer.ack()
         call(c, slow)

@@ -272,8 +272,8 @@ def test_leases_expire(open_one: Open) -> None:
         again = c.reserve()
         assert (again.seq, again.attempts) == (slow.seq, 2)
         assert slow.settled
-        with pytest.raises(mpqueue.StaleItem):
-            slow.ack()
+        slow.ack()
+        assert len(q) == 2
         again.extend_lease(60)
         again.ack()
         kept.ack()

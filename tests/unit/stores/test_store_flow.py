@@ -322,14 +322,13 @@ def test_apis_that_need_a_queue_reject_a_store(use: Any) -> None:
         use(queue)
 
 
-def test_a_refused_ack_lengthens_the_newer_lease(clock: Clock) -> None:
+def test_expiry_doubles_the_next_lease(clock: Clock) -> None:
     with StoreQueue(MemoryStore(), lease_timeout=3600) as queue, queue.consumer() as consumer:
         queue.put(b"slow")
         first = consumer.reserve()
         clock.ahead += 3600
         second = consumer.reserve()
-        with pytest.raises(mpqueue.StaleItem):
-            first.ack()
+        assert first.settled
         for expired in (1, 2):
             clock.ahead += 3600
             assert (second.settled, queue.stats().leases_expired) == (False, expired)

@@ -146,6 +146,8 @@ inline PyObject *item_next(struct consumer_object *self, uint64_t timeout, struc
         if (LIKELY(found > 0)) {
             const bool filled = body && !item.segment && item.length == Py_SIZE(body);
             wrapped = item_wrap(self, &item, filled ? body : NULL, false);
+            if (LIKELY(wrapped))
+                ((struct item_object *)wrapped)->single = 1;
             if (UNLIKELY(item.attempts > 1) && wrapped)
                 expiry_report(self->role);
         }

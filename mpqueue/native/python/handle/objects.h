@@ -104,6 +104,7 @@ struct item_object {
     /* Set once an ack has succeeded. A repeated ack then succeeds too, even if the core would
      * reject its token as stale. */
     char acked;
+    char single; /* reserved by itself, not by reserve_many() */
     char lost; /* item_is_lost() has returned true */
     char ack_refused; /* an inbox has not yet committed the effect of the item */
 };

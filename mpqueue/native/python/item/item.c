@@ -141,7 +141,7 @@ PyObject *item_wrap(struct consumer_object *consumer, const struct mpq_item *ite
     self->token = item->token;
     self->attempts = item->attempts;
     self->settled = peeked;
-    self->acked = self->ack_refused = self->lost = 0;
+    self->acked = self->ack_refused = self->lost = self->single = 0;
     self->ext = self->headers = self->on_drop = self->outputs = self->read_id = NULL;
     self->rejected = self->started = 0;
     self->blocks = 0;
@@ -262,7 +262,9 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
     item_start(self, true);
     if (LIKELY(self->blocks++ == 0))
         self->entered = block_events(self->role->state);
-    if (LIKELY(item_in_flight(self)) || item_is_lost(self)) {
+    /* Raising for a lost lease would end a loop over a batch. A single item has instead been
+     * waiting for an executor, whose backlog would keep growing if it ran every lost delivery. */
+    if (LIKELY(item_in_flight(self)) || (item_is_lost(self) && !self->single)) {
         if (LIKELY(yield_refuse(self->role->state) == 0))
             return Py_NewRef(object);
         (void)!unreserve(self, 0, NULL);
@@ -274,7 +276,9 @@ static PyObject *item_enter(PyObject *object, PyObject *Py_UNUSED(ignored))
                    "%s: cannot enter item %llu because it is %s; use `with item:` once, on an item "
                    "that is still reserved",
                    mpq_path(self->role->handle->queue), (unsigned long long)self->seq,
-                   self->acked ? "already acked" : "not in flight");
+                   self->acked  ? "already acked"
+                   : self->lost ? "not in flight since its lease expired"
+                                : "not in flight");
     const bool gone =
         role_check(self->role, &error) != MPQ_OK || mpq_consumer_is_closed(self->role->consumer);
     return error_raise_item(self->role->state, gone ? MPQ_CLOSED : MPQ_STALE, &error);
@@ -718,8 +722,8 @@ static PyType_Slot item_slots[] = {
      "block acks it on a normal exit and nacks it on an exception. If an attempt to nack,\n"
      "release, requeue or dead-letter the item has failed, the block nacks it even if the error\n"
      "was caught.\n\n"
-     "Entering the block of a settled item raises :exc:`StaleItem`, unless the delivery ended\n"
-     "because its lease expired. That block runs, but does not ack. If the consumer is\n"
+     "Entering the block of a settled item raises :exc:`StaleItem`, unless it belongs to a batch\n"
+     "and has lost its lease. That block runs, but does not ack. If the consumer is\n"
      "closed inside the block, an unsettled item returns to the queue and the block raises\n"
      ":exc:`Closed`.\n\n"
      "A generator must not yield inside the block, because resuming it would ack the item.\n"

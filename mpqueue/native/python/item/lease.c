@@ -2,8 +2,8 @@
  *
  * I1. If extend_lease() raises because the reservation has ended, it marks the Item as settled, so
  *     an enclosing `with item:` block does not try to ack it.
- * I2. Entering or settling a delivery that has lost its lease changes nothing and does not raise,
- *     because correct code cannot prevent the loss. Only extend_lease() raises for it. */
+ * I2. Settling a delivery that has lost its lease changes nothing and does not raise,
+ *     because correct code cannot prevent the loss. */
 #include "python/item/lease.h"
 
 #include "python/support/arguments.h"
