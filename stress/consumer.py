@@ -8,6 +8,7 @@ consumer role nor be able to settle its parent's items.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import random
 import signal
@@ -143,6 +144,8 @@ def _settle(
 
 def run(queue: str, ledger_path: Path, number: int, scenario: Scenario) -> None:
     """Consume until the queue is sealed and empty, or until a signal requests a stop."""
+    if scenario.uses("leases"):  # These warnings are expected, and any other output is a violation.
+        logging.getLogger("mpqueue").addFilter(lambda log: "increase lease_timeout" not in log.msg)
     signals = _Signals()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     ledger = Ledger(ledger_path)

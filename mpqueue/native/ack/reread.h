@@ -27,7 +27,7 @@ static inline struct mpq_entry mpq_entry_from_frame(const struct mpq_scan_result
                               .position = position,
                               .extent = (uint32_t)mpq_min64(frame->frame.extent, UINT32_MAX),
                               .attempts = frame->attempts,
-                              .state = (uint8_t)state,
+                              .state = state & 7u,
                               .confirmed = frame->confirmed,
                               .marked = frame->marked,
                               .copied = copied};
