@@ -265,7 +265,7 @@ static void items_whose_leases_keep_expiring_together_are_separated(void)
     for (uint32_t attempt = 1; attempt <= 3; attempt++) {
         (void)take(0);
         (void)take(1);
-        monotonic += 2 * SECOND;
+        monotonic += SECOND << attempt;
     }
     CHECK_EMPTY();
     CHECK_EQ(stats().delayed_items, 2);

@@ -83,6 +83,7 @@ def test_a_signal_refunds_one_cancellation(spool: Any, run_python: RunPython, ca
                     c = stack.enter_context(q.consumer())
                     kept.append(c.reserve_buffer(1, timeout=0) if "batch" in case else c.reserve(0))
                     kept[-1].body if "close" in case else stack.enter_context(kept[-1])
+                assert q.stats().reserved_items == 1
                 stop()
                 await asyncio.Event().wait()
 
