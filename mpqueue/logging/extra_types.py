@@ -2,11 +2,13 @@
 
 A description is None if there is nothing to restore, and a type name for a scalar. For a container,
 it is a list of the type name and the description of each element. The elements of a dict are its
-keys followed by its values.
+keys followed by its values. For a dataclass or namespace, it is a list of "object", a dict of
+attributes and the description of that dict.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import math
 import numbers
@@ -14,6 +16,7 @@ from collections.abc import Callable
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -38,7 +41,25 @@ _SCALARS: dict[str, tuple[type, Callable[[str], object]]] = {
     "path": (Path, Path),
     "bytes": (bytes, lambda text: text[2:-1].encode().decode("unicode_escape").encode("latin-1")),
 }
+_ATTRIBUTE_TYPES = {type(None), bool, int, float, str, *(base for base, _ in _SCALARS.values())}
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+
+
+class _Object(str):
+    """The text of an object, with the attributes that the text shows."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)  # The receiver of a SocketHandler may not have mpqueue.
+
+
+def _shown_attributes(value: Any) -> dict[str, Any]:
+    """Return the scalar attributes that str() shows. The others may be secret."""
+    text, shown = str(value), {}
+    for name in getattr(value, "__dataclass_fields__", None) or vars(value):
+        each = getattr(value, name, None)
+        if f"{name}=" in text and type(each) in _ATTRIBUTE_TYPES and f"{name}={each!r}" in text:
+            shown[name] = each
+    return shown
 
 
 def describe(value: Any) -> Any:
@@ -60,6 +81,8 @@ def _describe(value: Any) -> Any:
     if kind in _COLLECTIONS.values():
         parts = list(map(_describe, value))
         return [kind.__name__, *parts] if any(parts) or kind is not list else None
+    if dataclasses.is_dataclass(kind) or kind is SimpleNamespace:
+        return ["object", shown, _describe(shown)] if (shown := _shown_attributes(value)) else None
     return next((name for name, (base, _) in _SCALARS.items() if issubclass(kind, base)), None)
 
 
@@ -71,6 +94,9 @@ def restore(value: Any, description: Any) -> Any:
                 parsed = _SCALARS[description][1](value)
                 # A subclass may have more detail than the parser keeps, such as nanoseconds.
                 return parsed if description == "float" or str(parsed) == value else value
+            case str(), ["object", dict(attributes), types]:
+                vars(text := _Object(value)).update(restore(attributes, types))
+                return text
             case list(), [name, *parts] if len(parts) == len(value):
                 return _COLLECTIONS[name](map(restore, value, parts))
             case dict(), ["dict", *parts] if len(parts) == 2 * len(value):

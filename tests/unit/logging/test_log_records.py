@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import io
 import json
 import logging
+import pickle
 import sys
 import uuid
 from decimal import Decimal
@@ -249,3 +251,18 @@ def test_a_value_that_does_not_fit_its_type_is_kept(description: object) -> None
     fields = {"extra": extra, "extra_types": dict.fromkeys("abcz", description)}
     record = decode(json.dumps(json.loads(encode(_record("m"))) | fields).encode())
     assert {name: vars(record)[name] for name in extra} == extra
+
+
+def test_a_dataclass_keeps_the_attributes_that_it_shows() -> None:
+    @dataclasses.dataclass(slots=True)
+    class User:
+        name: str
+        balance: Decimal
+        password: str = dataclasses.field(repr=False)
+
+    user = User("ann", Decimal(2), "hunter2")
+    body = encode(_record("login", extra={"user": user}))
+    formatter = logging.Formatter("{user.name} {user.balance:.1f} {user}", style="{")
+    assert formatter.format(decode(body)) == f"ann 2.0 {user}"
+    assert b"hunter2" not in body
+    assert b"mpqueue" not in pickle.dumps(decode(body).user)
