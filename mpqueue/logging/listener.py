@@ -3,7 +3,8 @@
 A record is acked when every handler has accepted it and flushed without an error. Handlers swallow
 errors in `handleError`, so the `watch` module detects them. A record that fails stays reserved and
 is retried on the handlers that failed. This preserves the order, and an outage does not count
-toward the queue's `max_attempts`.
+toward the queue's `max_attempts`. During an outage, the other handlers receive the later records,
+which stay reserved in a backlog until the failed handlers have written them too.
 
 Records are flushed and acked in batches if a handler buffers them or an ack waits for the disk. A
 batch ends when it is full, is BATCH_S old or has a failed record. It also ends when no record is
@@ -23,6 +24,8 @@ import random
 import sys
 import threading
 import time
+from collections import deque
+from collections.abc import Container
 from queue import Full
 from typing import Any, Self
 
@@ -38,6 +41,7 @@ PAUSE_S = 0.1  # The first retry delay, which doubles up to PAUSE_MAX_S.
 PAUSE_MAX_S = 5.0
 BATCH_RECORDS = 256
 BATCH_S = 0.05
+BACKLOG_RECORDS = 30_000
 _NO_HANDLERS: frozenset[int] = frozenset()
 _NO_SPACE_RETRY_S = 10.0
 _LEASE_S = 86_400.0
@@ -133,6 +137,9 @@ class QueueListener(logging.handlers.QueueListener):
         self._watch = watch.Watch()
         # The unacked items of the current batch, each with the outcome of its first write attempt.
         self._batch: list[tuple[mpqueue.Item, watch.Attempt]] = []
+        # The records to retry, oldest first, each with the handlers that have written it.
+        self._backlog = deque[tuple[mpqueue.Item, frozenset[int]]]()
+        self._behind: set[int] = set()  # The handlers that must write the backlog first.
         self._commit_at = 0.0
         self._acks_wait = queue.options.durability == "sync"
         self._previous_failed = False
@@ -256,25 +263,33 @@ class QueueListener(logging.handlers.QueueListener):
         if not self._batch:
             return True
         flushed = watch.flush([attempt for _, attempt in self._batch])
-        complete, incomplete = [], []
+        complete, first_attempts = [], dict(self._batch)
         for item, attempt in self._batch:
             if attempt.errors or not flushed.issuperset(attempt.buffered):
                 written = attempt.written | flushed.intersection(attempt.buffered)
-                incomplete.append((item, written, attempt))
+                self._backlog.append((item, written))
+                self._behind.update(attempt.sources, attempt.buffered.keys() - flushed)
             else:
                 complete.append(item)
                 self._previous_failed = False
         with contextlib.suppress(mpqueue.StaleItem):
             self._consumer.ack_many(complete)
-        for each in incomplete:
+        while self._backlog:
+            item, written = self._backlog[0]
+            if self._stopping.is_set() and item.seq >= self._limit and item not in first_attempts:
+                return False
             with contextlib.suppress(mpqueue.StaleItem):
-                if not self._retry(*each):
+                if not self._retry(item, written, first_attempts.get(item) or watch.Attempt()):
                     return False
+            self._backlog.popleft()
         self._release_batch()
         return True
 
     def _release_batch(self) -> None:
-        """Empty the batch, returning its unacked records to the queue."""
+        """Empty the batch and the backlog, returning their unacked records to the queue."""
+        self._behind.clear()
+        while self._backlog:
+            self._backlog.pop()[0]._unreserve()
         while self._batch:
             self._batch.pop()[0]._unreserve()
 
@@ -282,8 +297,8 @@ class QueueListener(logging.handlers.QueueListener):
         """Retry a record until it is written and acked, or is given up as unwritable.
 
         An unwritable record is dead-lettered. `written` holds the id() of each handler that already
-        wrote the record and is skipped. `attempt` is the first attempt. It has no errors if only
-        the flush of the batch failed. Return False if the listener must stop first.
+        wrote the record and is skipped. `attempt` is the first attempt. If it has no errors, the
+        record is written again at once. Return False if the listener must stop first.
         """
         attempts, errors = 0, attempt.errors
         backoff = Backoff(PAUSE_S, PAUSE_MAX_S)
@@ -312,17 +327,53 @@ class QueueListener(logging.handlers.QueueListener):
                 return False
             # Waiting cannot repair a record. It can help if dead-lettering the record has failed.
             if exhausted or not all(_is_caused_by_record(error, attempt) for error in errors):
-                self._stopping.wait(backoff.next())
+                retry_at = time.monotonic() + backoff.next()
+                if exhausted and attempt.sources and (written or len(self.handlers) > 1):
+                    self._behind.update(attempt.sources)
+                    self._write_ahead(retry_at)
+                self._stopping.wait(retry_at - time.monotonic())
+
+    def _write_ahead(self, deadline: float) -> None:
+        """Pass later records to the working handlers until `deadline`, and extend the backlog."""
+        for held, _ in self._backlog:
+            with contextlib.suppress(mpqueue.StaleItem):
+                held.extend_lease(_LEASE_S)
+        while len(self._backlog) < BACKLOG_RECORDS and not self._stopping.is_set():
+            if self._is_greenlet:
+                time.sleep(0)
+            if (left := deadline - time.monotonic()) <= 0:
+                return
+            try:
+                if (item := self._consumer.reserve(min(left, POLL_S))) is None:
+                    continue
+                self._backlog.append((item, _NO_HANDLERS))
+                item.extend_lease(_LEASE_S)
+                attempt = self._write(item, _NO_HANDLERS, blocked=self._behind)
+                self._backlog[-1] = item, attempt.written
+                if not attempt.errors:  # For example, its level is too low for the failed handler.
+                    self._backlog.pop()
+                    item.ack()
+                elif any(map(_may_be_outage, attempt.errors)):
+                    self._behind.update(attempt.sources)
+            except mpqueue.Corrupt as error:
+                self._emit(records.notice(logging.ERROR, f"log records were lost: {error}"))
+            except (mpqueue.Sealed, mpqueue.StaleItem):
+                return
 
     def _write(
-        self, item: mpqueue.Item, written: frozenset[int], batch: bool = False
+        self,
+        item: mpqueue.Item,
+        written: frozenset[int],
+        batch: bool = False,
+        blocked: Container[int] = (),
     ) -> watch.Attempt:
         """Pass an item's record to the handlers whose id() is not in `written`.
 
         Return the outcome, including any errors. If `batch` is true, handlers that buffer records
-        are not flushed, so the caller must flush them.
+        are not flushed, so the caller must flush them. The handlers in `blocked` count as failed.
         """
         attempt = watch.Attempt(written, batch)
+        attempt.blocked = blocked
         try:
             record = records.from_item(item)
         except mpqueue.CodecError as error:
@@ -354,8 +405,9 @@ class QueueListener(logging.handlers.QueueListener):
             return True
         later = []
         try:
-            if later := self._consumer.reserve_many(BATCH_RECORDS, timeout=0):
-                other = self._probe(item, random.choice(later), written)
+            later = self._consumer.reserve_many(BATCH_RECORDS, timeout=0)
+            if models := later + [each for each, _ in self._backlog if each is not item]:
+                other = self._probe(item, random.choice(models), written)
                 return bool(other.errors) or other.filtered or other.written.isdisjoint(same.failed)
         except (mpqueue.Corrupt, mpqueue.CodecError) as error:
             self._emit(records.notice(logging.ERROR, f"log records are unreadable: {error}"))

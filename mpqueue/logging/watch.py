@@ -18,7 +18,7 @@ import sys
 import threading
 import types
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from pathlib import Path
 from typing import Any, Literal
 
@@ -37,6 +37,7 @@ _FLUSHING_EMITS = (
     logging.handlers.BaseRotatingHandler.emit,
     logging.handlers.WatchedFileHandler.emit,
 )
+_BLOCKED = RuntimeError("the handler must write earlier records first")
 _SHIFTING_ROLLOVER = logging.handlers.RotatingFileHandler.doRollover
 _CHEAP_FLUSHES = (
     None,
@@ -63,6 +64,7 @@ class Attempt:
     __slots__ = (
         "adopted",
         "batch",
+        "blocked",
         "buffered",
         "buffering",
         "errors",
@@ -72,6 +74,7 @@ class Attempt:
         "nested",
         "record",
         "skipped",
+        "sources",
         "succeeded",
     )
 
@@ -86,6 +89,8 @@ class Attempt:
         self.format_errors: tuple[BaseException, ...] = ()  # The errors that formatters raised.
         self.succeeded: tuple[int, ...] = ()  # The handlers that wrote and flushed the record now.
         self.failed: tuple[int, ...] = ()
+        self.sources: tuple[int, ...] = ()  # The failed handlers that called no failed handler.
+        self.blocked: Container[int] = ()  # The handlers that fail without being called.
         self.filtered = False  # Whether the filter of a handler dropped the record.
         self.nested = False  # Whether a handler is running.
         self.buffering = False  # Whether that handler may pass on earlier records of the batch.
@@ -363,6 +368,10 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
             return _handle_unrelated(attempt, method, record)
         if is_current and key in attempt.skipped:
             return True
+        if key in attempt.blocked:
+            attempt.errors.append(_BLOCKED)
+            attempt.failed += (key,)
+            return True
         # Decide whether the flush can wait until the end of the batch. It cannot if another handler
         # called this one. If the late flush failed, the retry would skip the calling handler, which
         # had succeeded, and so the record would never reach this handler again.
@@ -370,6 +379,7 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
             policy == "batch" and attempt.batch and not (attempt.nested or key in attempt.adopted)
         )
         before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
+        failed_before = attempt.failed
         attempt.nested = True
         attempt.buffering |= defer
         try:
@@ -391,6 +401,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         finally:
             attempt.nested, attempt.buffering = outer
         if len(attempt.errors) > before:
+            if attempt.failed == failed_before:
+                attempt.sources += (key,)
             attempt.failed += (key,)
             may_have_fragment = is_stream
         elif defer:

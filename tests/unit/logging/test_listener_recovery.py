@@ -9,6 +9,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -153,3 +154,40 @@ def test_there_is_no_backoff_for_an_error_that_the_record_causes(
             stream.close()
         deliver(q, handler, "\xe9")
     assert (len(q.dead), len(pauses)) == (1, 4 if cause == "destination" else 0)
+
+
+class Destination(logging.Handler):
+    def __init__(self, down: bool = False) -> None:
+        super().__init__()
+        self.down, self.complete = down, threading.Event()
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self.down:
+            raise ConnectionError
+        if record.msg.isdigit():
+            self.messages.append(record.msg)
+        if record.msg == "9":
+            self.complete.set()
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("nested", [False, True])
+def test_an_outage_of_one_handler_does_not_block_the_others(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch, nested: bool, restart: bool
+) -> None:
+    monkeypatch.setattr(module, "PAUSE_S", 0.001)
+    q, messages = open_queue(), list("0123456789")
+    for message in messages:
+        q.put(encode(logging.makeLogRecord({"name": "a", "levelno": 40, "msg": message})))
+    failed, working, logger = Destination(down=True), Destination(), logging.RootLogger(0)
+    logger.handlers = [failed, working]
+    with QueueListener(q, *([logger] if nested else logger.handlers)) as listener:
+        assert working.complete.wait(10)
+        assert len(q) == 10
+        if restart:
+            listener.stop()
+            listener.start()
+        failed.down = False
+        assert q.join(30)
+    assert (failed.messages, working.messages) == (messages, messages * (1 + restart))
