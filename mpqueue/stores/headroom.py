@@ -33,11 +33,14 @@ class Headroom:
         path: The file, which the first put creates if necessary.
         size: The minimum size in bytes. The file is larger after a large put.
         to_open: The free bytes that the database needs to open.
+        for_acks: The bytes that a commit may not use if it moves an item, as a redrive does.
     """
 
-    def __init__(self, store: str, path: str, size: int, to_open: int = _STEP) -> None:
+    def __init__(
+        self, store: str, path: str, size: int, to_open: int = _STEP, for_acks: int = 0
+    ) -> None:
         self._path, self._base, self._to_open = path, size, to_open
-        self._store, self._size = store, 0
+        self._store, self._size, self._for_acks = store, 0, for_acks
 
     def exists(self) -> bool:
         """Return whether the file exists."""
@@ -129,7 +132,11 @@ class Headroom:
                     # fits_in_files() calls reusable(), which may have returned space to the
                     # filesystem, so try once more.
                     return write()
-                if not self.release(step):
+                kept = self._for_acks if _writes_new_key(store, ops) else 0
+                if kept and self._size <= kept:
+                    reusable()
+                    return write()
+                if not self.release(min(step, self._size - kept)):
                     raise
                 step *= 2
 
@@ -163,6 +170,11 @@ def disk_full(path: str) -> NoSpace:
 
 def _adds_items(store: Store, ops: Sequence[Op]) -> bool:
     """Return whether a commit increases the total number of items and dead letters."""
+    change = sum(-1 if value is None else 1 for key, value in ops if key.startswith(_ITEM_KEYS))
+    return change > 0 and _writes_new_key(store, ops)
+
+
+def _writes_new_key(store: Store, ops: Sequence[Op]) -> bool:
+    """Return whether a commit adds or moves an item or a dead letter."""
     written = [key for key, value in ops if value is not None and key.startswith(_ITEM_KEYS)]
-    deleted = sum(value is None and key.startswith(_ITEM_KEYS) for key, value in ops)
-    return len(written) > deleted and store.get(written[-1]) is None
+    return bool(written) and store.get(written[-1]) is None

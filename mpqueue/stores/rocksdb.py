@@ -17,7 +17,7 @@ from typing import Any
 from mpqueue._util.extras import library
 from mpqueue.exceptions import QueueRemoved
 from mpqueue.stores.base import Op, prepare_directory
-from mpqueue.stores.entry import ITEMS, META, is_meta
+from mpqueue.stores.entry import DEAD_LETTERS, ITEMS, META, is_meta
 from mpqueue.stores.headroom import Headroom, disk_full
 from mpqueue.stores.session import Database
 
@@ -71,6 +71,7 @@ class RocksdbStore:
             os.path.join(self.path, "mpqueue-headroom"),
             3 * _WORKING_SPACE,
             _WORKING_SPACE,
+            for_acks=3 * _WRITE_BUFFER,  # Moving an item frees no space until the next compaction.
         )
         prepare_directory(self.path, "CURRENT", _LEFTOVERS, self._why_foreign)
 
@@ -199,8 +200,9 @@ class RocksdbStore:
         """
         if self._has_garbage:
             self._has_garbage = False
-            first, space = self.seek(ITEMS), self._headroom.free_bytes() - 2 * _WRITE_BUFFER
-            if not (first and first[0].startswith(ITEMS)) or all(
+            remaining = ((self.seek(kind), kind) for kind in (ITEMS, DEAD_LETTERS))
+            space = self._headroom.free_bytes() - 2 * _WRITE_BUFFER
+            if not any(first and first[0].startswith(kind) for first, kind in remaining) or all(
                 size < space for size in accumulate(len(k) + len(v) for k, v in self._db.items())
             ):
                 self._db.compact_range(None, None)

@@ -115,3 +115,20 @@ def test_a_delayed_item_does_not_prevent_the_reuse_of_space(kind: Any, disk: Pat
         while c.take(0):
             pass
         q.put_many([BODY] * 10)
+
+
+def test_a_redrive_leaves_space_for_acks(kind: Any, tmp_path: Path) -> None:
+    size = SIZES[kind] * (2 if kind is RocksdbStore else 1)
+    with tmpfs(tmp_path / "small", size) as disk, opened(kind, disk) as q, q.consumer() as c:
+        total = 0
+        with pytest.raises(mpqueue.NoSpace):
+            while True:
+                q.put(BODY)
+                total += 1
+                c.reserve().dead_letter()
+        with contextlib.suppress(mpqueue.NoSpace):
+            q.dead.redrive()
+        redriven = sum(1 for _ in c.drain(ack="on_read"))
+        with q.dead.queue.consumer() as letters:
+            assert 0 < redriven == total - sum(1 for _ in letters.drain(ack="on_read"))
+        q.put(BODY)
