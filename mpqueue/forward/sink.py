@@ -219,6 +219,7 @@ def open_sink(
         name = _MODULES[scheme]
         if name in _CLIENTS:
             library(_CLIENTS[name], name, "this sink")
+            name += ".sink"
         module = import_module(f"mpqueue.forward.{name}")
         return module.make(url, options)  # type: ignore[no-any-return]
     if (plugin := load_plugin(GROUP, scheme)) is not None:

@@ -16,7 +16,7 @@ from forward_rig import ForwardOnce, forward_once, run_server
 from mpqueue._model import forward_file
 from mpqueue._model.ledger import Ledger, spans_of
 from mpqueue.cli import main
-from mpqueue.forward.redis_receipt import Receipt
+from mpqueue.forward.redis.receipt import Receipt
 from test_final_checks import RedisPair, after_the_first_batch
 
 __all__ = ["forward_once"]  # a fixture
@@ -42,7 +42,10 @@ def test_redis_ids_reveal_unprocessed_removals(
     q.put_many([b"x"] * 10)
     forward_once(server.url)
     clock = SimpleNamespace(sleep=wait, monotonic=iter([0, 0, 9] * 9).__next__)
-    with server.client() as client, mock.patch("mpqueue.forward.redis.time", clock, create=True):
+    with (
+        server.client() as client,
+        mock.patch("mpqueue.forward.redis.sink.time", clock, create=True),
+    ):
         (key,) = client.keys()
         ids = [name for name, _ in client.xrange(key)]
         if case in ("no counter", "deleted"):
@@ -67,7 +70,7 @@ def test_a_redis_trim_is_reported_until_the_operator_responds(
 ) -> None:
     open_queue().put_many([b"x"] * 10)
     forward_once(server.url)
-    with server.client() as client, mock.patch("mpqueue.forward.redis._ACK_WAIT_S", 0):
+    with server.client() as client, mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
         (key,) = client.keys()
         eighth, _ = client.xrange(key)[7]
         client.xgroup_create(key, "g", "0")
@@ -156,7 +159,8 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     """The position is simulated, because only some versions keep it after a rollback."""
-    from mpqueue.forward import nats, nats_optional
+    from mpqueue.forward.nats import optional
+    from mpqueue.forward.nats import sink as nats
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
@@ -168,7 +172,7 @@ def test_a_nats_consumer_that_would_skip_messages_is_refused(
     open_queue().put(b"1")
     server.call(lambda js: js.add_stream(name="mpq", subjects=["mpq.>"]))
     server.call(lambda js: js.add_consumer("mpq", durable_name="reader"))
-    with mock.patch.object(nats_optional, "_REWINDS_CONSUMERS", (99,)):
+    with mock.patch.object(optional, "_REWINDS_CONSUMERS", (99,)):
         with mock.patch.object(nats.NatsSubject, "_request", request):
             assert "would skip new messages" in forward_once(server.url, code=7)
         assert "1 sent" in forward_once(server.url)
@@ -181,7 +185,7 @@ def test_a_nats_user_must_be_able_to_check_the_consumers(
     user = f"{{user: limited, password: x, {rules}}}, {{user: me, password: x}}"
     monkeypatch.setattr(Nats, "settings", f"authorization {{users: [{user}]}}")
     monkeypatch.setattr(Nats, "credentials", "me:x")
-    monkeypatch.setattr("mpqueue.forward.nats_optional._REWINDS_CONSUMERS", (99,))
+    monkeypatch.setattr("mpqueue.forward.nats.optional._REWINDS_CONSUMERS", (99,))
     open_queue().put(b"1")
     for server in run_server("nats"):
         url = "nats://limited:x@127.0.0.1:" + server.url.rpartition(":")[2]
@@ -223,7 +227,7 @@ def test_messages_that_nats_lists_as_lost_require_a_choice(
     server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, choice: str, lost: int
 ) -> None:
     """The list is simulated, because a server rereads a file only after its cache expires."""
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats.sink import NatsSubject
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)

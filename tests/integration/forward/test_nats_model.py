@@ -98,7 +98,7 @@ def test_every_loss_at_a_change_of_leader_is_repaired(
         path = stack.enter_context(tempfile.TemporaryDirectory()) + "/spool"
         stack.callback(mpqueue.destroy, path)
         q = stack.enter_context(mpqueue.Queue(path))
-        ids = stack.enter_context(mock.patch("mpqueue.forward.nats_servers.Servers.ids", [*"abc"]))
+        ids = stack.enter_context(mock.patch("mpqueue.forward.nats.servers.Servers.ids", [*"abc"]))
         create_stream(server, retention=retention, subjects=[f"mpq.spool.{q.uuid}"])
         stack.callback(server.call, lambda js: js.delete_stream("mpq"))
         total = 0

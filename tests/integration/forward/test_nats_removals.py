@@ -530,7 +530,7 @@ def test_the_missing_start_of_an_unconfirmed_batch_is_resent(
 @pytest.fixture
 def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the server describe its streams as replicated, with a leader that never changes."""
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats.sink import NatsSubject
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
@@ -542,7 +542,7 @@ def clustered(monkeypatch: pytest.MonkeyPatch) -> None:
 
     original = NatsSubject._request
     monkeypatch.setattr(NatsSubject, "_request", request)
-    monkeypatch.setattr("mpqueue.forward.nats_servers.Servers.version", (2, 15))
+    monkeypatch.setattr("mpqueue.forward.nats.servers.Servers.version", (2, 15))
 
 
 def interleave(nats: Nats, q: mpqueue.Queue, items: int) -> None:
@@ -580,7 +580,7 @@ def test_an_old_gap_in_a_cluster_is_found_although_the_leader_is_the_same(
 def test_a_purge_during_the_search_for_gaps_is_not_a_gap(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    from mpqueue.forward.nats_messages import Messages
+    from mpqueue.forward.nats.messages import Messages
 
     async def next_link(messages: Any, seq: int) -> Any:
         found = await original(messages, seq)
@@ -681,7 +681,7 @@ def test_a_purge_in_a_cluster_requires_a_choice_unless_the_leader_and_a_replica_
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce, ids: str, code: int
 ) -> None:
     """Such a purge cannot be told from a restore after which others refilled the stream."""
-    from mpqueue.forward.nats_servers import Servers
+    from mpqueue.forward.nats.servers import Servers
 
     open_queue().put_many(FIVE)
     with mock.patch.object(Servers, "ids", list("abc")):
@@ -697,7 +697,7 @@ def test_a_cluster_that_cannot_sync_every_write_is_refused(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
     open_queue().put(b"1")
-    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 9)):
+    with mock.patch("mpqueue.forward.nats.servers.Servers.version", (2, 9)):
         assert "upgrade to 2.15" in forward_once(nats.url, "--create", code=7)
         assert "1 sent" in forward_once(nats.url, "--allow-weak")
 

@@ -35,7 +35,7 @@ MORE = [b"6", b"7", b"8"]
 @pytest.fixture
 def replica(nats: Nats, clustered: None) -> Iterator[Nats]:
     """Provide a server on which a recreated stream appears to be a replica of the original."""
-    with mock.patch("mpqueue.forward.nats.hash_created", return_value=1):
+    with mock.patch("mpqueue.forward.nats.sink.hash_created", return_value=1):
         yield nats
 
 
@@ -121,10 +121,10 @@ def test_a_version_whose_replicas_can_diverge_is_refused(
 ) -> None:
     create_stream(nats)
     open_queue()
-    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 12, 1)):
+    with mock.patch("mpqueue.forward.nats.servers.Servers.version", (2, 12, 1)):
         assert "a server with NATS 2.12" in forward_once(nats.url, code=7)
         forward_once(nats.url, "--allow-weak")
-    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 15, 0)):
+    with mock.patch("mpqueue.forward.nats.servers.Servers.version", (2, 15, 0)):
         forward_once(nats.url)
 
 
@@ -164,7 +164,7 @@ def test_an_item_that_exceeds_max_bytes_is_dead_lettered(nats: Nats, open_queue:
     q = open_queue()
     create_stream(nats, discard="new", max_bytes=5000)
     q.put_many([b"1", bytes(6000), b"2"])
-    with mock.patch("mpqueue.forward.nats_servers.Servers.version", (2, 15, 0)):
+    with mock.patch("mpqueue.forward.nats.servers.Servers.version", (2, 15, 0)):
         Forwarder(q, open_sink(nats.url), retry_timeout=0).run(once=True)
     assert (bodies(nats, q), [letter.body for letter in q.dead]) == ([b"1", b"2"], [bytes(6000)])
 
@@ -214,7 +214,7 @@ def test_messages_that_a_new_leader_lacks_must_have_been_consumed(
                 await (await reader.fetch(timeout=60))[0].ack_sync(60)
             await js.purge_stream("mpq", seq=4)
 
-    q, ids = open_queue(), "mpqueue.forward.nats_servers.Servers.ids"
+    q, ids = open_queue(), "mpqueue.forward.nats.servers.Servers.ids"
     subject = f"mpq.spool.{q.uuid}"
     create_stream(nats, retention=retention, subjects=[subject])
     q.put_many(FIVE + MORE)

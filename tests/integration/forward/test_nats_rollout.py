@@ -32,7 +32,7 @@ class Follower:
 
 @pytest.fixture
 def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Follower:
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats.sink import NatsSubject
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)
@@ -46,8 +46,8 @@ def follower(nats: Nats, clustered: None, monkeypatch: pytest.MonkeyPatch) -> Fo
 
     original, peer = NatsSubject._request, Follower()
     monkeypatch.setattr(NatsSubject, "_request", request)
-    monkeypatch.setattr("mpqueue.forward.nats_rollout._POLL_S", 0)
-    for module in ("nats", "nats_rollout"):
+    monkeypatch.setattr("mpqueue.forward.nats.rollout._POLL_S", 0)
+    for module in ("nats.sink", "nats.rollout"):
         monkeypatch.setattr(f"mpqueue.forward.{module}.monotonic", lambda: peer.now)
     create_stream(nats)
     return peer

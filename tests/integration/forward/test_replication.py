@@ -15,7 +15,7 @@ from clusters import PASSWORD, PostgresPair, RedisSentinel, hosts, poll
 from conftest import OpenQueue
 from forward_rig import ForwardOnce, bodies, forward_once, run_server
 from mpqueue.forward import forwarder
-from mpqueue.forward.nats_receipt import Receipt, hash_servers
+from mpqueue.forward.nats.receipt import Receipt, hash_servers
 from test_final_checks import RedisPair, after_the_first_batch
 
 __all__ = ["forward_once"]  # a fixture
@@ -143,7 +143,7 @@ def test_one_of_three_nats_replicas_is_no_proof_that_nothing_was_lost() -> None:
 @pytest.mark.parametrize(("idle_ns", "ids"), [(10**6, "abc"), (10**10, "ab"), (0, "ab")])
 def test_a_nats_replica_that_is_out_of_contact_does_not_count(idle_ns: int, ids: str) -> None:
     api = pytest.importorskip("nats.js.api")
-    from mpqueue.forward.nats_servers import Servers
+    from mpqueue.forward.nats.servers import Servers
 
     servers = Servers(mock.AsyncMock(new_inbox=str), 1)
     servers._replies = {name: (name, "2.15.0") for name in "abc"}

@@ -41,7 +41,7 @@ def test_max_bytes_is_refused_if_the_server_evicts_despite_discard_new(
     version: str,
     code: int,
 ) -> None:
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats.sink import NatsSubject
 
     async def check_settings(sink: Any) -> None:
         sink._client._server_info["version"] = version
@@ -76,7 +76,7 @@ def test_only_stream_settings_that_are_known_to_be_safe_are_accepted(
     why: str | None,
 ) -> None:
     """The settings are added to the server's response, because older servers lack them."""
-    from mpqueue.forward.nats import NatsSubject
+    from mpqueue.forward.nats.sink import NatsSubject
 
     async def request(sink: Any, operation: str, **arguments: Any) -> Any:
         response = await original(sink, operation, **arguments)

@@ -73,7 +73,7 @@ def test_a_copy_of_a_stream_is_accepted_only_if_it_is_complete(
 def test_the_receipt_of_another_sink_does_not_explain_missing_messages(
     nats: Nats, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:
-    from mpqueue.forward.nats_receipt import Receipt, hash_offset
+    from mpqueue.forward.nats.receipt import Receipt, hash_offset
 
     q, other = open_queue(), MemorySink()
     q.put_many([b"1", b"2"])

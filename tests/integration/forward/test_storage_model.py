@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 import mpqueue
 from mpqueue.forward import Forwarder, Record, SinkRefused, Source
-from mpqueue.forward.postgres_receipt import after_write, renew
+from mpqueue.forward.postgres.receipt import after_write, renew
 from test_forward_model import Broker, Killed, World, simulation
 
 GONE = b""  # The body of a record whose row was removed.

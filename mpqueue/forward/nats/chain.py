@@ -10,7 +10,7 @@ Retention limits and readers also break the chain when they remove messages, alt
 lost. To keep such breaks from being mistaken for gaps, the first and last messages of a batch carry
 the `Mpq-Whole` header. It states that every earlier message was stored, so these two messages are
 sent only after all earlier ones are confirmed. The receipt also helps to tell removals from losses
-(see `nats_receipt`).
+(see `nats.receipt`).
 """
 
 from __future__ import annotations

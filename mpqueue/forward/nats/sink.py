@@ -8,9 +8,9 @@ also recognized.
 
 The messages of a batch are sent without waiting for each reply. After a leader election, or in a
 nearly full stream, the server may therefore store a message but miss an earlier one. To reveal such
-gaps, each message names its predecessor, which links the messages into a "chain". See `nats_chain`.
+gaps, each message names its predecessor, which links the messages into a "chain". See `nats.chain`.
 To detect that the stream has lost messages that it had confirmed, the forwarder saves a "receipt",
-which describes the stream at the last confirmation. See `nats_receipt`.
+which describes the stream at the last confirmation. See `nats.receipt`.
 
 Some stream settings make the server discard a message that it acknowledges, and settings can change
 at any time. They are therefore checked both before messages are sent and before they are reported
@@ -38,8 +38,8 @@ from nats.js import errors as js_errors
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, find_break
-from mpqueue.forward.nats_errors import (
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, find_break
+from mpqueue.forward.nats.errors import (
     FORBIDDEN,
     NO_GREETING,
     NO_RESPONDER,
@@ -49,12 +49,12 @@ from mpqueue.forward.nats_errors import (
     describe_rejection,
     sink_error,
 )
-from mpqueue.forward.nats_evidence import Evidence, describe_gap, find_displacement
-from mpqueue.forward.nats_limits import Limits
-from mpqueue.forward.nats_losses import Removals
-from mpqueue.forward.nats_messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
-from mpqueue.forward.nats_optional import OptionalChecks
-from mpqueue.forward.nats_receipt import (
+from mpqueue.forward.nats.evidence import Evidence, describe_gap, find_displacement
+from mpqueue.forward.nats.limits import Limits
+from mpqueue.forward.nats.losses import Removals
+from mpqueue.forward.nats.messages import AFTER, CONTIGUOUS, HEADERS, NO_OFFSET, Messages
+from mpqueue.forward.nats.optional import OptionalChecks
+from mpqueue.forward.nats.receipt import (
     Receipt,
     for_stream,
     hash_created,
@@ -63,7 +63,7 @@ from mpqueue.forward.nats_receipt import (
     hash_settings,
     without_survivor,
 )
-from mpqueue.forward.nats_retention import (
+from mpqueue.forward.nats.retention import (
     find_excess,
     find_obstacle,
     find_weakness,
@@ -74,9 +74,9 @@ from mpqueue.forward.nats_retention import (
     stores_subject,
     within_limit,
 )
-from mpqueue.forward.nats_rollout import Rollout
-from mpqueue.forward.nats_servers import Servers, find_unreadable, parse_url
-from mpqueue.forward.nats_timeout import unless_stalled
+from mpqueue.forward.nats.rollout import Rollout
+from mpqueue.forward.nats.servers import Servers, find_unreadable, parse_url
+from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     RecordRefused,

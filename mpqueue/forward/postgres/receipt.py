@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from mpqueue import _native
-from mpqueue.forward.postgres_partitions import compare_partitions
+from mpqueue.forward.postgres.partitions import compare_partitions
 
 ROWS_LIMIT = 1 << 20
 """The number of rows at which counting stops. It exceeds any count that a receipt can hold."""
@@ -32,7 +32,7 @@ class Receipt(NamedTuple):
     timeline: int = 0
     """The server's timeline, at most 65,535, or 0 if it is unknown."""
     partitions: int = 0
-    """A summary of the table's files. See `postgres_partitions`."""
+    """A summary of the table's files. See `postgres.partitions`."""
 
     def pack(self) -> int:
         """Return the receipt as one integer."""

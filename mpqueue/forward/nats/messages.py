@@ -8,8 +8,8 @@ from nats.js import errors as js_errors
 
 from mpqueue import _native
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats_chain import GAP_SEARCH_LIMIT, Link
-from mpqueue.forward.nats_timeout import unless_stalled
+from mpqueue.forward.nats.chain import GAP_SEARCH_LIMIT, Link
+from mpqueue.forward.nats.timeout import unless_stalled
 from mpqueue.forward.record import Record
 from mpqueue.forward.sink import SinkRefused
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from nats.js import errors as js_errors
 
-from mpqueue.forward.nats_errors import FORBIDDEN
+from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 from mpqueue.forward.url import redacted, servers, shared_login
 

@@ -2,7 +2,7 @@
 
 Some servers apply a lowered limit by removing the oldest messages, even with `discard=new`. Such a
 removal looks like a purge by a reader. The sink therefore treats a lowered limit like a restart of
-the servers (see `nats_receipt`): it appends the limits to the server ids that it saves, so that the
+the servers (see `nats.receipt`): it appends the limits to the server ids that it saves, so that the
 saved ids no longer match after a change.
 """
 

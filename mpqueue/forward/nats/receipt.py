@@ -12,10 +12,10 @@ the following is enough. If there is none, the operator must choose whether to r
 
 - `undrained` is false, so all confirmed messages had already been removed at the last check.
 - `removed` shows that no message has disappeared from the stream since then.
-- The subject has an unbroken chain from the queue's first message (see `nats_chain`).
+- The subject has an unbroken chain from the queue's first message (see `nats.chain`).
 
 The sink needs the same evidence if it has refused the stream because of an unsafe setting, such as
-`max_age`, or if a limit was lowered (see `nats_limits`), or if the stream does not permit readers
+`max_age`, or if a limit was lowered (see `nats.limits`), or if the stream does not permit readers
 to remove messages.
 
 A receipt is evidence only about the stream that `created` identifies. For any other stream, the
@@ -94,7 +94,7 @@ class Receipt(NamedTuple):
 
     @property
     def settings(self) -> int:
-        """The hash of the settings that every replica is known to have. See `nats_rollout`."""
+        """The hash of the settings that every replica is known to have. See `nats.rollout`."""
         return self.servers & _SHARED
 
     def has_survivor(self, ids: Iterable[str]) -> bool:

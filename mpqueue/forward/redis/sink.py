@@ -27,8 +27,8 @@ from mpqueue._model.ledger import offset_of
 from mpqueue._model.offset import Offset
 from mpqueue._util.plural import count
 from mpqueue.forward.record import Record, Source
-from mpqueue.forward.redis_primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
-from mpqueue.forward.redis_receipt import DELETED_MODULUS, Receipt, Sent, count_certain
+from mpqueue.forward.redis.primary import FAILURES, IS_CLUSTER, IS_SENTINEL, Primary, sink_error
+from mpqueue.forward.redis.receipt import DELETED_MODULUS, Receipt, Sent, count_certain
 from mpqueue.forward.sink import (
     IN_DOUBT,
     RecordRefused,

@@ -24,7 +24,7 @@ it saves the identity of the table and its files in its receipt. TRUNCATE replac
 does making the table unlogged, which lets a crash empty it. If the files have changed, the operator
 decides whether to resend, because no sample of rows can prove that the table is complete.
 Replacing a partition counts as a change of the files. A change is harmless if readers had deleted
-all of the queue's rows from the same table. See `postgres_receipt` and `postgres_partitions`.
+all of the queue's rows from the same table. See `postgres.receipt` and `postgres.partitions`.
 
 OIDs repeat across clusters and databases. The table's identity is therefore a hash of its OID, the
 database's OID, the cluster's system identifier and the transaction that created the table. The
@@ -58,8 +58,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from mpqueue._model.offset import Offset
 from mpqueue._sinks.database import Postgres, WeakDurability
 from mpqueue._sinks.database import text as as_text
-from mpqueue.forward.postgres_copy import Copy, check_types
-from mpqueue.forward.postgres_hosts import (
+from mpqueue.forward.postgres.copy import Copy, check_types
+from mpqueue.forward.postgres.hosts import (
     Hosts,
     Server,
     await_standbys,
@@ -68,7 +68,7 @@ from mpqueue.forward.postgres_hosts import (
     identify,
     read_timeline,
 )
-from mpqueue.forward.postgres_receipt import ROWS_LIMIT, after_write, is_former_primary, renew
+from mpqueue.forward.postgres.receipt import ROWS_LIMIT, after_write, is_former_primary, renew
 from mpqueue.forward.record import Record, Source
 from mpqueue.forward.sink import (
     IN_DOUBT,
@@ -428,7 +428,7 @@ class PostgresTables:
         return replaced
 
     def _count_rows(self, partitions: list[int] | None, until: int) -> int:
-        """Count this queue's rows in some partitions, as `postgres_receipt.renew` describes."""
+        """Count this queue's rows in some partitions, as `postgres.receipt.renew` describes."""
         if self._plain or not (found := list(self._session.execute(_CONSTRAINTS, [partitions]))):
             return 0
         # Select by the bounds, because the user may have no privileges on the partitions.

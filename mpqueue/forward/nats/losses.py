@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mpqueue.forward.nats_errors import check_leader
-from mpqueue.forward.nats_receipt import REMOVED_MODULUS
+from mpqueue.forward.nats.errors import check_leader
+from mpqueue.forward.nats.receipt import REMOVED_MODULUS
 
 _DELETED_MAX = 1 << 20  # The number of removed messages that the server is asked to list.
 

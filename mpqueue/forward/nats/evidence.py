@@ -1,6 +1,6 @@
 """Decide whether missing NATS messages may have been lost, and explain why to the operator.
 
-The sink gathers the evidence, and this module does no I/O. `nats_receipt` describes the rules.
+The sink gathers the evidence, and this module does no I/O. `nats.receipt` describes the rules.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from mpqueue._model.ledger import NO_EVIDENCE
 from mpqueue._model.offset import Offset
-from mpqueue.forward.nats_receipt import DISTRUSTED, Receipt, hash_offset
+from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, hash_offset
 
 
 @dataclass

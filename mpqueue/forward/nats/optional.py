@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from mpqueue.forward.nats_errors import FORBIDDEN
+from mpqueue.forward.nats.errors import FORBIDDEN
 from mpqueue.forward.sink import SinkRefused, SinkUnavailable
 
 _ACCOUNT, _CONSUMERS = "$JS.API.INFO", "CONSUMER.LIST"

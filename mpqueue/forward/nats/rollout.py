@@ -14,7 +14,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from mpqueue.forward.nats_receipt import DISTRUSTED, Receipt, without_settings
+from mpqueue.forward.nats.receipt import DISTRUSTED, Receipt, without_settings
 from mpqueue.forward.sink import SinkUnavailable
 
 _HEARTBEAT_S = 1.0

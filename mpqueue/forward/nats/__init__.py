@@ -1,0 +1,1 @@
+"""The NATS JetStream sink. The module `sink` implements it and describes its design."""

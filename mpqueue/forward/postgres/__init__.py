@@ -1,0 +1,1 @@
+"""The PostgreSQL sink. The module `sink` implements it and describes its design."""
