@@ -18,6 +18,7 @@ import sys
 import threading
 import types
 import weakref
+from collections import deque
 from collections.abc import Callable, Container, Iterable
 from pathlib import Path
 from typing import Any, Literal
@@ -346,6 +347,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
     shifts = getattr(type(handler), "doRollover", None) is _SHIFTING_ROLLOVER
     write = _resuming_rollover(handler, method) if shifts else method
     may_have_fragment = is_stream = isinstance(handler, logging.StreamHandler)
+    # The time and message of the latest records that failed, which include test messages.
+    failures = deque[object](maxlen=8)
 
     def handle(record: Any) -> Any:
         nonlocal may_have_fragment
@@ -380,6 +383,8 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
         )
         before, emitted, outer = len(attempt.errors), None, (attempt.nested, attempt.buffering)
         failed_before = attempt.failed
+        message = getattr(record, "msg", None)
+        identity = (record.created, message) if is_current and isinstance(message, str) else None
         attempt.nested = True
         attempt.buffering |= defer
         try:
@@ -391,6 +396,12 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
             if (emitted := write(record)) is not True:
                 attempt.filtered |= emitted is False
                 attempt.check(handler, "handle", emitted)
+                # A filter that suppresses repeated messages would make a retry seem successful.
+                if emitted is False and identity and identity in failures:
+                    raise RuntimeError(
+                        f"{handler!r} failed to write the record, and its filter rejected the "
+                        "retry; move the filter to the QueueHandler and redrive the dead letters"
+                    )
             if policy != "never" and not defer and hasattr(handler, "flush"):
                 attempt.check(handler, "flush", handler.flush())
             may_discard = emitted and not (is_file and handler.stream)
@@ -405,6 +416,7 @@ def _watched_handle(handler: Any) -> Callable[[Any], Any]:
                 attempt.sources += (key,)
             attempt.failed += (key,)
             may_have_fragment = is_stream
+            failures.append(identity)
         elif defer:
             attempt.buffered[key] = handler, record
         # Do not record a handler that was created during this attempt. It may be temporary, and

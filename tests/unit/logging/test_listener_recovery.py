@@ -191,3 +191,18 @@ def test_an_outage_of_one_handler_does_not_block_the_others(
         failed.down = False
         assert q.join(30)
     assert (failed.messages, working.messages) == (messages, messages * (1 + restart))
+
+
+def test_a_record_is_kept_if_a_filter_rejects_its_retry(
+    open_queue: OpenQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def first_time(record: logging.LogRecord) -> bool:
+        seen.append(record.msg)
+        return seen.count(record.msg) == 1
+
+    monkeypatch.setattr(module, "PAUSE_S", 0.001)
+    seen: list[str] = []
+    q, handler = open_queue(), Destination(down=True)
+    handler.addFilter(first_time)
+    deliver(q, handler)
+    assert len(q.dead) == 1
