@@ -3,7 +3,7 @@
 A server that finds a missing or corrupt file lists the file's messages as lost. The list stays
 until the server restarts. After a crash, it can also include messages that readers had removed.
 A listed message is therefore evidence of a loss only if it may have existed at the previous check.
-On a new connection, the list is also ignored if readers have removed the stream's head beyond it.
+That holds even if readers have removed later messages, because a reader skips the lost ones.
 """
 
 from __future__ import annotations
@@ -41,8 +41,6 @@ class Removals:
         self._first_seq, self._known = state.first_seq, known
         if details:
             self._known = lost.union(details.get("deleted") or ())
-        if reconnected:
-            first = max(first, state.first_seq - 1)
         return bool(added) and any(seq >= first for seq in lost - known)
 
     async def deleted(self, state: Any) -> tuple[int, set[int] | None]:

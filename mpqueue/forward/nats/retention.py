@@ -189,6 +189,8 @@ def size_limit(config: api.StreamConfig, max_payload: int) -> tuple[int, str]:
     """Return the size of the largest message that an empty stream accepts, and the limit's name."""
     limits = (
         (max_payload, "the server's max_payload"),
+        # A record can have 32 MiB with its overhead. NATS 2.9 confirms a larger one and loses it.
+        (31 << 20, "the limit of the JetStream file store"),
         (config.max_msg_size or 0, "the stream's max_msg_size"),
         (config.max_bytes or 0, "the stream's max_bytes"),
     )

@@ -240,8 +240,10 @@ def test_messages_that_nats_lists_as_lost_require_a_choice(
     forward_once(server.url, "--create")
     server.call(lambda js: js.delete_msg("mpq", lost))
     with mock.patch.object(NatsSubject, "_request", request):
-        if choice == "purged":  # A killed server also lists messages that readers had removed.
+        if choice == "purged":  # A reader skips the lost messages and removes later ones.
             server.call(lambda js: js.purge_stream("mpq", seq=4))
+            assert "reports lost messages" in forward_once(server.url, code=7)
+            forward_once(server.url, "--acked", "skip")
             forward_once(server.url)
             return
         assert "reports lost messages" in forward_once(server.url, code=7)
@@ -305,3 +307,10 @@ def test_check_recommends_retain_if_the_sink_can_roll_back(
 def test_nats_url_options_are_rejected(forward_once: ForwardOnce) -> None:
     text = forward_once("nats://127.0.0.1:1?tls=true&token=SECRET", code=2)
     assert "has no options" in text and "SECRET" not in text
+
+
+def test_nats_messages_must_fit_in_the_file_store() -> None:
+    api = pytest.importorskip("nats.js.api")
+    from mpqueue.forward.nats.retention import size_limit
+
+    assert size_limit(api.StreamConfig(), max_payload=64 << 20)[0] < 32 << 20
