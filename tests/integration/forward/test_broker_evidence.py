@@ -250,6 +250,11 @@ def test_messages_that_nats_lists_as_lost_require_a_choice(
         assert (" 0 resent" in forward_once(server.url, "--acked", choice)) == (choice == "skip")
         forward_once(server.url)
         server.call(lambda js: js.purge_stream("mpq", seq=4))
+        if lost == 2:
+            # The receipt stores only the number of removed messages. It would be the same if a
+            # reader had removed message 1 earlier and the server had just lost message 2.
+            assert "reports lost messages" in forward_once(server.url, code=7)
+            forward_once(server.url, "--acked", "skip")
         forward_once(server.url)
 
 
