@@ -45,8 +45,11 @@ def find_rollback_risk(session: Any, several_hosts: bool) -> str:
     return "a failover, because replication is asynchronous" if found.rowcount else ""
 
 
-def await_standbys(session: Any, seconds: float) -> str:
-    """Wait for the standbys to catch up. Return "", or the reason why one may be behind."""
+def await_standbys(session: Any, seconds: float, listed: int) -> str:
+    """Wait for the standbys to catch up. Return "", or the reason why one may be behind.
+
+    `listed` is the number of hosts in the URL other than the primary.
+    """
     deadline = time.monotonic() + seconds
     (target,) = session.execute("SELECT pg_current_wal_flush_lsn() - '0/0'").fetchone()
     while True:
@@ -60,6 +63,8 @@ def await_standbys(session: Any, seconds: float) -> str:
             return "no standby is connected"
         if not visible:
             return "this user needs the role pg_monitor to check the standbys"
+        if current == connected < listed:
+            return f"the URL lists {listed} standbys, but the primary replicates to {connected}"
         if current == connected:
             return ""
         if time.monotonic() >= deadline:
@@ -123,7 +128,7 @@ class Hosts:
             {key: values[number % len(values)] for key, values in lists.items()}
             for number in range(listed if valid else 0)  # The client reports an invalid list.
         ]
-        self.several = valid
+        self.standbys = listed - 1 if valid else 0
         self._peers = Peers(self._probe, timeout_s)
         self.unverified: list[str] = []  # Describes the hosts that the last check did not reach.
 

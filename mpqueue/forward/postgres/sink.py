@@ -323,7 +323,7 @@ class PostgresTables:
             self._queue = self._claim(source)
             self._check_access()
             self._server, self._unverified = identify(self._session), []
-            self._rollback_risk = find_rollback_risk(self._session, self._hosts.several)
+            self._rollback_risk = find_rollback_risk(self._session, self._hosts.standbys > 0)
             if not self._server.cluster:
                 self._unverified.append(
                     "whether the cluster was replaced, because pg_control_system() is not permitted"
@@ -554,7 +554,7 @@ class PostgresTables:
         if not self._rollback_risk:
             return ""
         with self._errors(), self._watchdog.limit(self._options.timeout_s + seconds):
-            return await_standbys(self._session, seconds)
+            return await_standbys(self._session, seconds, self._hosts.standbys)
 
     def _rejections(self, batch: Sequence[Record]) -> list[str | None]:
         """Return the reason for which the table rejects each record, or None if it does not.
@@ -722,7 +722,8 @@ class PostgresTables:
         except (errors.ProgrammingError, errors.IntegrityError) as error:
             raise SinkRefused(_line(error)) from error
         except psycopg.Error as error:
-            text = _line(error)
+            # After several attempts, psycopg reports the last error and then lists all of them.
+            text = _line(error).rpartition("All failures were: - ")[2]
             for word in re.findall(r"(?:^|\s)(?:-c\s*)?(?:[\w.-]+=)?(\S+)", hidden):
                 text = re.sub(rf"(?<![\w.]){re.escape(word)}(?![\w.])", "...", text)
             if any(words in text for words in _REFUSALS) and not _IN_MAINTENANCE.search(text):

@@ -18,6 +18,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import compress
 from typing import Any
 
 from redis import exceptions as errors
@@ -42,6 +43,7 @@ from mpqueue.forward.sink import (
 _OVERHEAD = 1 << 16
 _SIZE_LIMITS = {"proto-max-bulk-len": 512 << 20, "client-query-buffer-limit": 1 << 30}
 """The settings that limit the size of a body, with their defaults."""
+_LOWEST_LIMIT = 1 << 20  # The lowest value that Redis accepts for those settings.
 _NO_ID = b"0-0"
 _PENDING_MAX = 10_000  # The number of pending entries that are counted for each group.
 _ACK_WAIT_S = 1.0  # The time that a reader may take between XTRIM and XACK.
@@ -171,6 +173,11 @@ class RedisStream:
         except FAILURES as error:
             if "the stream ends at" in str(error):
                 raise WriteConflict(str(error)) from None
+            if type(error) is errors.ConnectionError and sum(map(len, entries)) > _LOWEST_LIMIT:
+                raise SinkUnavailable(
+                    f"{str(sink_error(error, reached=True)).rstrip('.')}; if this repeats, check "
+                    f"whether the batch exceeds the server's {' or '.join(_SIZE_LIMITS)}"
+                ) from None
             raise sink_error(error, self._primary.reached, self._key) from None
         self._last_id = name
         seq, added = batch[accepted - 1].offset[1], self._receipt.added + accepted
@@ -291,7 +298,9 @@ class RedisStream:
                 return 0
             unread = [self._count_unread(stream, group, known) for group in groups]
             pending = [self._count_trimmed_pending(stream, group, known) for group in groups]
-            total = min(map(sum, zip(unread, pending, strict=True)), default=0)
+            totals = list(map(sum, zip(unread, pending, strict=True)))
+            used = compress(totals, map(_may_have_read, groups))
+            total = min(used, default=max(totals, default=0))
             if not total or all(unread) or time.monotonic() >= deadline:
                 return total
             time.sleep(_ACK_WAIT_S / 10)
@@ -445,6 +454,11 @@ def _timeout(connection: Any, seconds: float) -> Iterator[None]:
 def _is_link(value: object) -> bool:
     """Return whether a value in the result of INFO describes the link to a replica."""
     return isinstance(value, dict) and "offset" in value
+
+
+def _may_have_read(group: dict[str, Any]) -> bool:
+    """Return False for an unused group, whose position does not show that anything was read."""
+    return bool(group["consumers"] or group.get("entries-read", True))  # Redis 7 added the field.
 
 
 def _removed_until(stream: dict[str, Any]) -> tuple[int, int]:

@@ -93,6 +93,25 @@ def test_a_redis_trim_is_reported_until_the_operator_responds(
         forward_once(server.url)
 
 
+@pytest.mark.parametrize("processed", [0, 2, 7])
+def test_an_unused_redis_group_neither_hides_nor_causes_a_report(
+    server: Any, open_queue: OpenQueue, forward_once: ForwardOnce, processed: int
+) -> None:
+    open_queue().put_many([b"x"] * 10)
+    forward_once(server.url)
+    with server.client() as client, mock.patch("mpqueue.forward.redis.sink._ACK_WAIT_S", 0):
+        (key,) = client.keys()
+        for group, position in [("workers", "0"), ("old", "0"), ("new", "$")]:
+            client.xgroup_create(key, group, position)
+        if processed:
+            client.xreadgroup("workers", "reader", {key: ">"}, count=processed, noack=True)
+        client.xtrim(key, 3, approximate=False)
+        if unread := 7 - processed:
+            assert f"at least {unread} items" in forward_once(server.url, code=7)
+        else:
+            forward_once(server.url)
+
+
 def test_a_weak_check_does_not_hide_a_loss(
     server: Any, open_queue: OpenQueue, forward_once: ForwardOnce
 ) -> None:

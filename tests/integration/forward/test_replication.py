@@ -61,6 +61,8 @@ def test_a_run_waits_for_a_standby_or_warns(
     q.put(b"1")
     with replica_wait(3600):
         assert WARNING not in forward_once(postgres.url, "--create")
+        with_a_stopped_standby = postgres.url.replace("@", "@127.0.0.1:1,")
+        assert "the primary replicates to 1" in forward_once(with_a_stopped_standby)
     q.put(b"2")
     with replica_wait(0), postgres.lagging(leader):
         assert "1 standby did not confirm" in forward_once(postgres.url)
