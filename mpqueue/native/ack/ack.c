@@ -23,6 +23,7 @@
 #include "shm/control.h"
 #include "shm/handle.h"
 #include "shm/wait.h"
+#include "ack/attempts.h"
 #include "ack/cursor.h"
 #include "ack/failure_history.h"
 #include "ack/inflight.h"
@@ -112,6 +113,16 @@ static MPQ_NOINLINE void resolve_entry_slow(struct mpq_consumer *consumer, struc
         mpq_held_update(consumer, entry, before);
 }
 
+static MPQ_NOINLINE void resolve_mark(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    /* Commit the previous held item before its saved attempts are overwritten (I2 in attempts.c).
+     * record_changed stays set, so the next mpq_resolve_commit() wakes the waiters. */
+    if (entry->held && consumer->record_changed)
+        write_record(consumer);
+    mpq_attempts_save(consumer, entry);
+    mpq_held_write_resolved(consumer, entry->position);
+}
+
 void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
                  enum mpq_resolve_kind kind)
 {
@@ -129,7 +140,7 @@ void mpq_resolve(struct mpq_consumer *consumer, uint64_t seq, uint64_t bytes,
     const bool found = entry->seq == seq;
     /* Storing the mark can raise SIGBUS, so do it before updating the totals. */
     if (found && MPQ_UNLIKELY(entry->marked))
-        mpq_held_write_resolved(consumer, entry->position);
+        resolve_mark(consumer, entry);
     if (MPQ_LIKELY(seq >= record->window_start))
         set_window_bit(consumer, seq);
     struct mpq_totals *totals = &record->totals;

@@ -11,7 +11,10 @@
  *
  * I1. An attempt is stored before the application receives the item, so it is counted even if the
  *     item crashes the consumer. After mpq_supervise(), a delivery is counted only when the caller
- *     calls mpq_count_attempt(). */
+ *     calls mpq_count_attempt().
+ * I2. A resolved mark overwrites the item's attempts, so they are saved in the control file first,
+ *     in case the consumer dies before the commit. Held items have no word in the attempts table
+ *     and share control->held_attempts, so only one of them may have an uncommitted mark. */
 #include "ack/attempts.h"
 
 #include <string.h>
@@ -72,17 +75,43 @@ mpq_status mpq_entry_mark(struct mpq_consumer *consumer, struct mpq_entry *entry
     return MPQ_OK;
 }
 
+static _Atomic uint64_t *saved_word(struct mpq_consumer *consumer, uint64_t seq)
+{
+    struct mpq_queue *queue = consumer->queue;
+    return MPQ_UNLIKELY(seq < consumer->record.window_start)
+               ? &queue->control->held_attempts
+               : &queue->attempts[mpq_window_index(queue, seq)];
+}
+
+void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    /* The compiler must keep this store between the previous commit and the next mark (I2). */
+    atomic_signal_fence(memory_order_seq_cst);
+    mpq_store(*saved_word(consumer, entry->seq),
+              MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
+                  (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
+    atomic_signal_fence(memory_order_seq_cst);
+}
+
+void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
+                          uint64_t position)
+{
+    MPQ_ASSERT_CONSUMER_LOCKED(consumer);
+    const uint64_t word =
+        mpq_attempts_decode(mpq_load(*saved_word(consumer, header->seq)), header->seq);
+    header->state = mpq_mark_held((uint16_t)word, (word & MPQ_ATTEMPTS_CONFIRMED) != 0, 0);
+    mpq_held_write(consumer, position, header->state);
+}
+
 void mpq_entry_store(struct mpq_consumer *consumer, struct mpq_entry *entry)
 {
     MPQ_ASSERT_CONSUMER_LOCKED(consumer);
-    struct mpq_queue *queue = consumer->queue;
     struct mpq_error error;
     if ((entry->marked || entry->attempts > 1 || entry->state == MPQ_ENTRY_DELAYED) &&
         mpq_entry_mark(consumer, entry, &error) == MPQ_OK)
         return;
-    mpq_store(queue->attempts[mpq_window_index(queue, entry->seq)],
-              MPQ_ATTEMPTS_TAG(entry->seq) | entry->attempts |
-                  (entry->confirmed ? MPQ_ATTEMPTS_CONFIRMED : 0));
+    mpq_attempts_save(consumer, entry);
 }
 
 /* Called when a second item is delivered after the item consumer->sole_seq, which had been the only

@@ -6,14 +6,26 @@
 #include "ack/inflight.h"
 #include "ack/reread.h"
 
-/* Returns the attempt count (the low 16 bits) and the MPQ_ATTEMPTS_CONFIRMED flag that the attempts
- * table stores for `seq`. Returns 0 if the table has no value for this seq. */
-static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
+/* Returns the attempt count (the low 16 bits) and the MPQ_ATTEMPTS_CONFIRMED flag of a word of the
+ * attempts table. Returns 0 if the word does not belong to `seq`. */
+static inline uint64_t mpq_attempts_decode(uint64_t word, uint64_t seq)
 {
-    const uint64_t word =
-        mpq_load(queue->attempts[mpq_window_index(queue, seq)]) ^ MPQ_ATTEMPTS_TAG(seq);
+    word ^= MPQ_ATTEMPTS_TAG(seq);
     return (word & ~(MPQ_ATTEMPTS_CONFIRMED | UINT16_MAX)) == 0 ? word : 0;
 }
+
+static inline uint64_t mpq_attempts_word(const struct mpq_queue *queue, uint64_t seq)
+{
+    return mpq_attempts_decode(mpq_load(queue->attempts[mpq_window_index(queue, seq)]), seq);
+}
+
+/* Stores the entry's attempts in the control file. This must precede writing a resolved mark. */
+void mpq_attempts_save(struct mpq_consumer *consumer, const struct mpq_entry *entry);
+
+/* Replaces an uncommitted resolved mark with a held mark that has the saved attempts, both in the
+ * frame at `position` and in `header`. */
+void mpq_attempts_restore(struct mpq_consumer *consumer, struct mpq_frame *header,
+                          uint64_t position);
 
 /* Returns the attempts that an item had before it was moved or imported, as stored in its
  * extension. Returns 0 if none are stored or the item is a dead letter. */

@@ -68,7 +68,7 @@ static mpq_status load_segment(struct mpq_consumer *consumer, struct mpq_held_se
             continue;
         }
         if (mark.number != 0)
-            mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
+            mpq_attempts_restore(consumer, &iter.frame.header, position);
         struct mpq_scan_result item = {.segment = segment->mapping,
                                        .offset = iter.offset,
                                        .frame = iter.frame,

@@ -105,7 +105,7 @@ static mpq_status adopt_mark(struct mpq_consumer *consumer, struct mpq_scan_resu
     if (acked)
         mpq_held_write_resolved(consumer, position);
     else if (mpq_mark_code(out->frame.header.state) == MPQ_MARK_RESOLVED)
-        mpq_held_write(consumer, position, mpq_mark_held(0, false, 0));
+        mpq_attempts_restore(consumer, &out->frame.header, position);
     out->marked = true;
     return MPQ_OK;
 }

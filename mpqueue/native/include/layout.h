@@ -506,7 +506,8 @@ struct mpq_window_word {
  * applies to items without a mark. The low 16 bits count the item's attempts. The next 47 bits are
  * a tag that holds the low bits of the item's sequence number. If the tag belongs to another item,
  * the count is taken to be 0. The top bit means that the last attempt is confirmed: no other item
- * can have caused it to fail (see ack/attempts.c). */
+ * can have caused it to fail (see ack/attempts.c). The table also applies to an item whose resolved
+ * mark is not committed. */
 #define MPQ_ATTEMPTS_CONFIRMED (1ULL << 63)
 #define MPQ_ATTEMPTS_TAG(seq) (((seq) & ((1ULL << 47) - 1)) << 16)
 
@@ -633,6 +634,9 @@ struct mpq_control {
     _Atomic uint64_t expired_leases; /* written only by the consumer */
     _Atomic uint64_t dead_items; /* items moved to dead/; written only by the consumer */
     _Atomic uint64_t moved_items; /* items moved to the tail; written only by the consumer */
+    /* The attempts of the held item that was resolved last, encoded like a word of the attempts
+     * table. See I2 in ack/attempts.c. */
+    _Atomic uint64_t held_attempts;
     _Alignas(MPQ_LINE) struct mpq_consumer_record consumer_record[2];
     _Alignas(MPQ_LINE) _Atomic uint64_t delivered_items; /* written only by the consumer */
     _Atomic uint64_t redelivered_items;

@@ -478,6 +478,13 @@ BUGS = (
         copies("ack-held"),
     ),
     Bug(
+        "the saved attempts of a held item are overwritten before its ack is committed",
+        "ack/ack.c",
+        "if (entry->held && consumer->record_changed)",
+        "if (0)",
+        copies("ack-many-held"),
+    ),
+    Bug(
         "an uncommitted resolved mark is not undone",
         "ack/held_load.c",
         "if (mark.number != 0)",

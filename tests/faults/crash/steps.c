@@ -137,6 +137,8 @@ static bool account(struct run *run, const struct mpq_item *item, uint8_t *seen)
         failed("delivered twice: id %u", id);
     if (shared->ack[id] == RETURNED)
         failed("an ack was undone: id %u", id);
+    if (item->attempts <= shared->attempts[id])
+        failed("an interrupted ack reset the attempts: id %u", id);
     if (shared->dead[id] == RETURNED)
         failed("a dead-lettered item was redelivered: id %u", id);
     if (!is_in_order(item, &run->last_seq))
@@ -322,6 +324,7 @@ static const struct scenario scenarios[] = {
     {"hold-full", 0, false, false, false, before_full_window, fill_window, op_hold},
     {"hold-pinned", 3, false, false, false, before_pinned, fill_window, op_hold},
     {"ack-held", 1, false, false, false, before_held, take_all, op_ack},
+    {"ack-many-held", 0, false, false, false, before_held, take_all, op_ack_many},
     {"retry-held", 3, false, false, false, before_held, take_all, op_retry},
     {"detach", 2, false, false, false, before_pinned, take_held, op_checkpoint},
     {"free-detached", 0, false, false, false, before_held, ack_all, op_checkpoint},

@@ -12,6 +12,7 @@ enum { NOT, ATTEMPTED, RETURNED, CORRUPTED };
 
 struct shared { /* mapped by the parent and its children */
     uint8_t put[IDS], ack[IDS], dead[IDS], moved[IDS];
+    uint8_t attempts[IDS]; /* of the last delivery that a child began to ack, modulo 256 */
     uint64_t ahead_ns; /* wall clock offset that makes delayed items due for the survivor */
     /* first item ID and size of the batch that contains each item */
     uint32_t first[IDS], count[IDS];

@@ -271,6 +271,7 @@ void ack_one(struct run *run, const struct mpq_item *item)
 {
     struct mpq_error error;
     const uint32_t id = id_of(item);
+    run->shared->attempts[id] = (uint8_t)item->attempts;
     run->shared->ack[id] = ATTEMPTED;
     mpq_status status = mpq_ack(run->consumer, item->seq, item->token, &error);
     if (status != MPQ_OK)
@@ -295,6 +296,7 @@ void op_ack_many(void *argument)
     for (uint32_t i = 0; i < run->taken; i++) {
         seqs[i] = run->items[i].seq;
         tokens[i] = run->items[i].token;
+        run->shared->attempts[id_of(&run->items[i])] = (uint8_t)run->items[i].attempts;
         run->shared->ack[id_of(&run->items[i])] = ATTEMPTED;
     }
     mpq_status status = mpq_ack_many(run->consumer, seqs, tokens, run->taken, NULL, &error);
